@@ -11,12 +11,12 @@ use api::server_path::STORED_PREFIX as SCHEME;
 pub struct Address {
     /// The computer's name.
     pub computer: String,
-    /// The absolute path there.
+    /// The absolute path on that computer.
     pub path: PathBuf,
 }
 
 impl Address {
-    /// Whether `text` is meant to be such an address.
+    /// Whether `text` starts with `head://`. The rest of the address is not checked.
     pub fn is_meant(text: &str) -> bool {
         text.starts_with(SCHEME)
     }

@@ -1,7 +1,7 @@
-//! A witness that the servers cannot reach connects to them instead, and they use these connections as if they had opened them.
+//! Connections that the witness opens for servers that cannot reach it. A server uses such a connection as if it had opened it.
 //!
-//! The witness offers a connection inside TLS. Both then leave TLS, and the server keeps the socket. When it wants something of
-//! the witness, it begins a new handshake on that socket as the client. So the witness gets no right that it did not have.
+//! The witness offers a connection inside TLS. Both ends then leave TLS, and the server keeps the socket. When the server has a
+//! request for the witness, it begins a new handshake on that socket as the client. So the witness gains no extra rights.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Read};
@@ -15,13 +15,13 @@ use crate::identity::Fingerprint;
 /// How many connections a witness keeps ready at each server. A server uses one every second.
 pub(crate) const SPARES: usize = 3;
 
-/// A server does not use an older one. A router may have forgotten it.
+/// A server does not use an offered connection that is older than this, because a router may have dropped its state.
 const FRESH: Duration = Duration::from_secs(4);
 
-/// The witness replaces one that was not used for this long.
+/// The witness replaces an offered connection that was not used for this long.
 pub(crate) const UNUSED: Duration = Duration::from_secs(5);
 
-/// How long a server waits for the next one, if it has used them all.
+/// How long a server waits for the next offer when it has used up all offered connections.
 const REFILL: Duration = Duration::from_millis(500);
 
 /// The connections that a witness has offered, the oldest first, and when the last one came.
@@ -30,13 +30,13 @@ type Offers = (VecDeque<(Instant, TcpStream)>, Instant);
 /// The connections that witnesses have offered to this server.
 #[derive(Default)]
 pub(crate) struct Callbacks {
-    /// By witness.
+    /// The offers, by the fingerprint of the witness.
     offered: Mutex<BTreeMap<Fingerprint, Offers>>,
     arrived: Condvar,
 }
 
 impl Callbacks {
-    /// Whether this witness has offered connections lately.
+    /// Whether this witness has offered a connection within the last [`UNUSED`].
     pub(crate) fn are_offered_by(&self, witness: &Fingerprint) -> bool {
         self.offered
             .lock()
@@ -44,7 +44,7 @@ impl Callbacks {
             .is_some_and(|(_, last)| last.elapsed() < UNUSED)
     }
 
-    /// Keeps the socket of an offer, once the witness has sent the byte that says that it has left TLS too.
+    /// Waits for the byte with which the witness confirms that it has left TLS, and then stores the offered socket.
     pub(crate) fn keep(&self, witness: &Fingerprint, mut socket: TcpStream) -> io::Result<()> {
         socket.set_read_timeout(Some(FRESH))?;
         socket.read_exact(&mut [0])?;

@@ -22,9 +22,9 @@ use crate::version::Version;
 
 /// How long a step of the handshake may take.
 const HANDSHAKE: Duration = Duration::from_secs(3);
-/// How long the preferred link has before the next one is tried beside it.
+/// How long a connection attempt on one link runs alone before the next link is tried in parallel.
 const HEAD_START: Duration = Duration::from_millis(100);
-/// The longest first line. It is read from computers that are not known yet.
+/// The size limit of the first line, which is read before the caller is known to belong to the pool.
 const HELLO_MAX_BYTES: u64 = 64 << 10;
 
 /// The first line of a connection.
@@ -34,12 +34,12 @@ pub(crate) enum Hello {
     /// The I/O of a disk follows. The answer is a [`DiskFacts`](crate::wire::DiskFacts).
     Disk {
         path: std::path::PathBuf,
-        /// The ballot of a serving head that opens the disk as a new device, or to take it back.
+        /// Set if the active server opens the disk as a new device, or to bring it back into the pool: that server's ballot.
         reopen: Option<Ballot>,
     },
-    /// The same, for a further connection of a disk that the caller has taken.
+    /// Like `Disk`, but opens a lane: an additional connection to a disk that the caller has already taken.
     Lane(crate::wire::Ticket),
-    /// The computers, as the caller knows them. The other end adopts it if it is newer and comes from a head.
+    /// The caller's roster. The other end adopts it if it is newer and the caller is a server.
     Roster(Roster),
     /// A request for the [`Service`](crate::Service) follows, once the other end has answered that it accepts the caller.
     Service,
@@ -59,7 +59,7 @@ impl Read for Tls {
         loop {
             match self.connection.reader().read(buf) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                // Lines show their own ends.
+                // A close without TLS's close_notify counts as a normal end: a truncated line shows by its missing newline.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(0),
                 read => return read,
             }
@@ -108,7 +108,7 @@ impl Channel {
                         || callbacks.take(&expected),
                         |link| TcpStream::connect_timeout(&link, patience),
                     );
-                    // Another link may have won.
+                    // The receiver is gone if another link has connected first.
                     let _ = sender.send((
                         link,
                         socket.and_then(|socket| Self::connect(&identity, socket, &expected)),
@@ -142,7 +142,7 @@ impl Channel {
         Err(io::Error::new(kind, why.join("; ")))
     }
 
-    /// The address of the other end, and what TCP has had to send again so far.
+    /// Returns the address of the other end, and the connection's packet counts, retransmissions and round-trip time so far.
     pub(crate) fn measure(&self) -> io::Result<(SocketAddr, Sample)> {
         let socket = &self.reader.get_ref().socket;
         let info = reactor::tcp_info(socket.as_fd())?;
@@ -219,12 +219,12 @@ impl Channel {
         Version::of(self.reader.get_ref().connection.alpn_protocol())
     }
 
-    /// How long [`Channel::receive`] waits from now on; `None` is without limit.
+    /// Sets the timeout of [`Channel::receive`]. `None` means no timeout.
     pub fn set_patience(&self, patience: Option<Duration>) -> io::Result<()> {
         self.reader.get_ref().socket.set_read_timeout(patience)
     }
 
-    /// Puts so many blanks before the next line. Every version skips them.
+    /// Sends `bytes` spaces before the next line. Every version of the protocol skips them.
     pub(crate) fn pad(&mut self, bytes: usize) -> io::Result<()> {
         let connection = &mut self.reader.get_mut().connection;
         connection.writer().write_all(&vec![b' '; bytes])
@@ -250,7 +250,7 @@ impl Channel {
         socket.flush()
     }
 
-    /// Waits for at most `patience` until a line begins, or the connection ends. False if neither has happened.
+    /// Waits for at most `patience` until a line begins or the connection ends. Returns false if neither has happened.
     pub fn wait(&mut self, patience: Duration) -> io::Result<bool> {
         self.set_patience(Some(patience))?;
         let filled = self.reader.fill_buf().map(|_| true);
@@ -274,12 +274,12 @@ impl Channel {
         line(&mut self.reader)
     }
 
-    /// Reads one line of at most 64 KiB, as from a computer that is not trusted.
+    /// Reads one line of at most 64 KiB. Use it when the other end is not trusted.
     pub fn receive_short<T: DeserializeOwned>(&mut self) -> io::Result<T> {
         line(&mut self.reader.by_ref().take(HELLO_MAX_BYTES))
     }
 
-    /// Sends a request to `machine`, and reads its answer or its failure.
+    /// Sends a request to `computer`, and reads its answer or its failure.
     pub fn ask<T: DeserializeOwned>(
         &mut self,
         computer: &str,
@@ -291,7 +291,8 @@ impl Channel {
         answer.map_err(|error| self.unanswered(computer, unreachable(computer, &error)))?
     }
 
-    /// Completes the failure of a request that `machine` has not answered. An old version hangs up at a request that is new.
+    /// Adds the advice to upgrade to `failure` if `computer` speaks [`Version::One`] and has closed the connection. That version
+    /// closes the connection when it gets a request that it does not know.
     pub fn unanswered(&self, computer: &str, failure: Failure) -> Failure {
         if self.version() > Version::One || !self.is_closed() {
             return failure;
@@ -308,7 +309,8 @@ impl Channel {
         is_closed(&self.reader.get_ref().socket)
     }
 
-    /// The socket, without timeouts, and the state of TLS. Nothing may have arrived after the last line.
+    /// Returns the socket, with its timeouts removed, and the TLS state. Fails if bytes after the last line were already
+    /// buffered.
     pub(crate) fn into_parts(self) -> io::Result<(TcpStream, Connection)> {
         if !self.reader.buffer().is_empty() {
             return Err(io::Error::other("the other server sent data too early"));
@@ -332,7 +334,7 @@ fn line_error(error: api::line::LineError) -> io::Error {
     }
 }
 
-/// The kernel reports a timeout of a socket as "resource temporarily unavailable".
+/// Turns a socket timeout, which the kernel reports as "resource temporarily unavailable", into a readable error.
 fn plainly(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::WouldBlock => io::Error::new(io::ErrorKind::TimedOut, "no answer in time"),
@@ -349,7 +351,7 @@ pub fn unknown_request(error: &serde_json::Error) -> Failure {
     Failure::refused(message).advise("nothing was changed; upgrade that server, and try again")
 }
 
-/// The failure when `machine` cannot be asked.
+/// The failure to report when `computer` cannot be reached.
 pub(crate) fn unreachable(computer: &str, error: &io::Error) -> Failure {
     Failure::new(
         FailureKind::Unreachable,

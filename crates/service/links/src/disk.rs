@@ -22,7 +22,7 @@ use crate::wire::{self, DATA_MAX_BYTES, Frame, Kind, WITHOUT_CHECKSUMS};
 
 /// How the disk is reached.
 pub(crate) enum Way {
-    /// It is in this computer. The operations go straight to its file, and writes pass the lender's check.
+    /// The disk is in this computer. Operations go straight to its file, but the lender must still admit each write.
     Local(Local),
     Remote(Arc<Remote>),
 }
@@ -49,7 +49,7 @@ impl Local {
         }
     }
 
-    /// Admits a change of these bytes.
+    /// Asks the lender to admit a write to this byte range.
     fn admit(
         &self,
         lender: &Lender,
@@ -69,11 +69,11 @@ pub struct LentDisk {
     computer: Computer,
     size_bytes: AtomicU64,
     alignment_bytes: usize,
-    /// This computer's. It knows the ballot of this computer's server.
+    /// The lender of this computer, also for a remote disk. It knows the ballot of the local server.
     lender: Arc<Lender>,
     way: Way,
     unflushed: Unflushed,
-    /// What the lender of a remote disk said last.
+    /// For a remote disk: whether it can deallocate blocks, as its lender last reported.
     deallocates: AtomicBool,
 }
 
@@ -100,12 +100,12 @@ impl LentDisk {
         }
     }
 
-    /// Where it is.
+    /// The disk's computer and path.
     pub fn address(&self) -> &Address {
         &self.address
     }
 
-    /// Whether its computer has just stopped answering. Within two seconds it answers again, or the disk is disconnected.
+    /// Whether the disk's computer has just stopped answering. If it stays silent for two seconds, the disk is disconnected.
     pub fn is_reconnecting(&self) -> bool {
         matches!(&self.way, Way::Remote(remote) if remote.is_reconnecting())
     }
@@ -123,7 +123,8 @@ impl LentDisk {
         }
     }
 
-    /// Sends a request that a lender of version 0.2.0 may answer by closing the connection.
+    /// Sends a request that only lenders from version 0.3.0 on get. For an older lender, which may close the connection at an
+    /// unknown request, it fails with `Unsupported` instead.
     async fn ask_if_recent(&self, request: Frame) -> io::Result<Frame> {
         match self.remote()? {
             remote if remote.has_given_token() => remote.ask(request).await,
@@ -180,7 +181,7 @@ impl LentDisk {
         })
     }
 
-    /// Changes a range without sending data.
+    /// Zeroes, deallocates, discards or allocates a range, depending on `kind`.
     async fn change_range(
         &self,
         kind: Kind,
@@ -250,7 +251,7 @@ async fn send(
     Ok(Written::durable_if(is_durable))
 }
 
-/// The list that the answer to an announcement names. A lender of an older version has none.
+/// Extracts the name of the lender's list of announced writes from its answer to an announcement. An older lender has no list.
 fn list_of(answer: io::Result<Frame>) -> io::Result<ListName> {
     match answer {
         Err(error) if error.kind() == io::ErrorKind::Unsupported => Ok(ListName::NONE),
@@ -379,7 +380,7 @@ impl BlockDevice for LentDisk {
     async fn probe_deallocation(&self) {
         match &self.way {
             Way::Local(local) => local.disk.file.probe_deallocation().await,
-            // After an error, the next look at its condition shows it.
+            // An error can be ignored here: the next check of the disk's condition reports it.
             Way::Remote(_) => drop(self.condition().await),
         }
     }
@@ -490,7 +491,7 @@ impl BlockDevice for LentDisk {
 
     fn in_flight(&self) -> u64 {
         match &self.way {
-            // What other handles do after this one was closed is not its own.
+            // The file is shared with other handles. Their operations do not count for a handle that is closed.
             Way::Local(local) if local.is_closed.load(SeqCst) => 0,
             Way::Local(local) => local.disk.file.in_flight(),
             Way::Remote(remote) => remote.counts.in_flight(),
@@ -511,10 +512,10 @@ impl BlockDevice for LentDisk {
         }
     }
 
-    /// The key is part of the server's ballot already.
+    /// `_key` is not needed, because the server's ballot already contains it.
     async fn take(&self, _key: u64) -> io::Result<()> {
         let ballot = self.term()?;
-        // Other servers may have written to it.
+        // Other servers may have written to the disk, so the next flush must not be skipped.
         let _change = self.unflushed.begin_change();
         match &self.way {
             Way::Local(local) => {
@@ -529,7 +530,8 @@ impl BlockDevice for LentDisk {
         Ok(())
     }
 
-    /// A fence is never forgotten, and the next write shows that another server has raised it. So the lender is not asked.
+    /// Answers without asking the lender. A lender never forgets its fence, and if another server has raised the fence, the next
+    /// write fails.
     async fn is_taken_with(&self, key: u64) -> io::Result<bool> {
         let taken = match &self.way {
             Way::Local(local) => Some(local.writer.lock().ballot),

@@ -15,7 +15,7 @@ pub(crate) const NAME: &str = "fence";
 const MAGIC: [u8; 8] = *b"RINGFFN1";
 const CHECKED_BYTES: usize = 24;
 
-/// The right to write, for one opening of the pool by one server. A higher ballot fences all lower ones.
+/// A server's right to write, from its takeover until it stops serving the pool. A higher ballot fences all lower ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Ballot {
     /// Higher than every epoch that the server had seen.
@@ -24,19 +24,19 @@ pub struct Ballot {
     pub key: u64,
 }
 
-/// The open file.
+/// The open file `STATE/fence`.
 pub(crate) struct FenceFile(File);
 
 impl FenceFile {
-    /// Opens the file and reads it. A computer that is in a pool must have one: without it, a fenced server could write again.
-    /// With `create` it starts from nothing, because the ballots of an earlier pool mean nothing in the next.
+    /// Opens the file and reads its ballot. A computer that is in a pool must have the file: without it, a fenced server could
+    /// write again. `create` resets the ballot to zero, because the ballots of an earlier pool mean nothing in a new pool.
     pub(crate) fn open(state: &Path, create: bool) -> io::Result<(Self, Ballot)> {
         let path = state.join(NAME);
         if create {
             state_file::replace(&path, &encode(Ballot::default()))?;
         }
         let file = OpenOptions::new().read(true).write(true).open(path)?;
-        // A process that was killed may have written it without a flush.
+        // A process that was killed may have written the file without flushing it.
         file.sync_data()?;
         let mut sector = [0; SECTOR_BYTES];
         file.read_exact_at(&mut sector, 0)?;
@@ -44,9 +44,9 @@ impl FenceFile {
         Ok((Self(file), ballot))
     }
 
-    /// Durable when it returns.
+    /// Writes `ballot` to the file, and flushes it.
     pub(crate) fn store(&self, ballot: Ballot) -> io::Result<()> {
-        // A file system that copies on write needs room even for this.
+        // A copy-on-write file system needs free space even to overwrite a sector.
         state_file::room::with_reserve(|| {
             self.0.write_all_at(&encode(ballot), 0)?;
             self.0.sync_data()

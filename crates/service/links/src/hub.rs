@@ -40,7 +40,7 @@ use crate::tunnel::{Entrance, Opened, Opening};
 
 /// How long a link may take to accept a connection for a request.
 const CONNECT: Duration = Duration::from_millis(1500);
-/// How long a shutdown waits until the clients have heard of it.
+/// How long a shutdown waits for the other servers to close their disk connections after the goodbye frame.
 const GOODBYE: Duration = Duration::from_millis(300);
 /// The witness's file in the state directory.
 const WITNESS_FILE: &str = "pool-witness.disk";
@@ -49,9 +49,9 @@ const WITNESS_FILE: &str = "pool-witness.disk";
 pub struct Setup {
     /// The state directory.
     pub state: PathBuf,
-    /// Where to listen; if it is empty, at all addresses.
+    /// The addresses to listen at. Empty means all addresses.
     pub listen: Vec<SocketAddr>,
-    /// Where the connections of disks live.
+    /// The reactors that run the connections of disks.
     pub reactors: Reactors,
     /// Opens a file or block device of this computer.
     pub open_file: fn(&Path) -> Result<FileDevice, Failure>,
@@ -59,7 +59,7 @@ pub struct Setup {
     pub on_fenced: fn(),
 }
 
-/// What exists once the computer listens.
+/// The state that [`Links::start`] creates.
 struct Started {
     identity: Arc<Identity>,
     lender: Arc<Lender>,
@@ -72,7 +72,7 @@ struct Started {
 pub struct Links {
     setup: Setup,
     started: OnceLock<Started>,
-    /// Held while it starts, and while the roster is written.
+    /// Held during [`Links::start`], and while the roster is written.
     changing: Mutex<()>,
     roster: Arc<RwLock<Option<Roster>>>,
     service: OnceLock<Arc<dyn Service>>,
@@ -81,12 +81,12 @@ pub struct Links {
     seen_epoch: AtomicU64,
     pub(crate) ending: Arc<Ending>,
     lanes: LaneBudget,
-    /// Held while a lane is opened. Many handshakes at once would crowd out others at the lender.
+    /// Held while a lane is opened. Many handshakes at once would crowd out other connections at the lender.
     dialling_lane: Mutex<()>,
-    /// Where computers are that have left the links in the roster.
+    /// The new addresses of computers that no longer answer at their links in the roster.
     moved: Moved,
     stalled: stalled::Stalled,
-    /// The links on which a request has timed out. The other end may only have been busy, so disks do not avoid them.
+    /// The links on which a request has timed out. The other end may only have been busy, so disk connections still use them.
     unanswered: stalled::Stalled,
     traffic: traffic::Traffic,
     callbacks: Arc<crate::callbacks::Callbacks>,
@@ -119,12 +119,12 @@ impl Links {
         }))
     }
 
-    /// Sets who answers requests. The first one stays.
+    /// Sets the service that answers requests. Later calls have no effect.
     pub fn set_service(&self, service: Arc<dyn Service>) {
         self.service.get_or_init(|| service);
     }
 
-    /// Sets who takes the guests that standbys forward. The first one stays.
+    /// Sets the handler for guest connections that standbys forward. Later calls have no effect.
     pub fn accept_tunnels(&self, entrance: Arc<dyn Entrance>) {
         self.tunnels.get_or_init(|| entrance);
     }
@@ -139,7 +139,8 @@ impl Links {
         )
     }
 
-    /// Listens from now on, unless it does already. A computer that is in no pool of computers yet gets its key.
+    /// Starts listening, unless that was done already. If the computer has no roster yet, this also resets its fence and creates
+    /// its TLS key if that is missing.
     pub fn start(self: &Arc<Self>) -> Result<(), Failure> {
         let _changing = self.changing.lock();
         if self.started.get().is_some() {
@@ -200,7 +201,7 @@ impl Links {
         })
     }
 
-    /// Where it listens, and whether the operator has named these addresses.
+    /// The addresses that this computer listens at, and whether the operator has named them.
     pub fn addresses(&self) -> Result<(&[SocketAddr], bool), Failure> {
         Ok((&self.started()?.addresses, !self.setup.listen.is_empty()))
     }
@@ -220,7 +221,7 @@ impl Links {
         self.roster.read().clone()
     }
 
-    /// This computer; `None` if it is in no pool of computers, or was removed.
+    /// This computer's entry in the roster. `None` if it has no roster, or was removed from the pool.
     pub fn me(&self) -> Option<Peer> {
         let own = &self.started.get()?.identity.fingerprint;
         self.roster.read().as_ref()?.with(own).cloned()
@@ -240,7 +241,7 @@ impl Links {
         })
     }
 
-    /// Makes `roster` the one in force, durably, unless that is newer.
+    /// Stores `roster` durably and uses it from now on. Does nothing if the current roster is as new, or belongs to another pool.
     pub fn adopt(&self, roster: Roster) -> Result<(), Failure> {
         let _changing = self.changing.lock();
         let is_known = |own: &Roster| own.pool != roster.pool || own.revision >= roster.revision;
@@ -252,7 +253,7 @@ impl Links {
         Ok(())
     }
 
-    /// This computer leaves its pool.
+    /// Leaves the pool: deletes the roster, the new addresses of other computers, and the witness's file.
     pub fn forget(&self) -> Result<(), Failure> {
         let _changing = self.changing.lock();
         for name in [WITNESS_FILE, moved::NAME, roster::FILE.name] {
@@ -281,7 +282,8 @@ impl Links {
         self.setup.state.join(WITNESS_FILE)
     }
 
-    /// This computer's server, which has `key`, begins to take over. It has fenced this computer when this returns.
+    /// Begins a takeover by the local server, whose key is `key`. It chooses a new ballot, and fences this computer's disks with
+    /// it.
     pub fn begin_term(&self, key: u64) -> Result<(), Failure> {
         let begun = self
             .started()?
@@ -299,8 +301,8 @@ impl Links {
         self.started.get()?.lender.term()
     }
 
-    /// Shuts out all servers below `ballot`, durably. A computer that joins calls it before it stores its roster, and so before
-    /// it lends a disk: it may have lost a fence that the pool relied on.
+    /// Durably fences all servers whose ballot is below `ballot`. A computer that joins calls this before it stores its roster,
+    /// and therefore before it lends a disk, because it may have lost a fence that the pool relied on.
     pub fn raise_fence(&self, ballot: Ballot) -> Result<(), Failure> {
         self.started()?.lender.raise(ballot).map_err(|error| {
             Failure::failed(format!(
@@ -314,12 +316,12 @@ impl Links {
         *self.is_disowned.lock()
     }
 
-    /// Records what the other servers have answered.
+    /// Records whether the other servers have said that this computer was removed from the pool.
     pub fn set_disowned(&self, is_disowned: bool) {
         *self.is_disowned.lock() = Some(is_disowned);
     }
 
-    /// The takeover has failed.
+    /// Drops the local server's ballot after a failed takeover.
     pub fn end_term(&self) {
         self.started
             .get()
@@ -327,7 +329,8 @@ impl Links {
             .for_each(|started| started.lender.end_term());
     }
 
-    /// The daemon is about to restart or stop. A server that takes over from now on waits until it has.
+    /// Stops answering requests to take a disk, because the daemon is about to restart or stop. A server that begins a takeover
+    /// now has to wait until this process has ended.
     pub fn hold_takes(&self) {
         self.ending.holds_takes.store(true, SeqCst);
     }
@@ -380,7 +383,7 @@ impl Links {
         let link = link.map_err(|error| unreachable(&peer.name, &error))?;
         let begun = Instant::now();
         let answer = channel.ask(&peer.name, request);
-        // A socket's timeout may end a tick early.
+        // Only half of the timeout is required, because a socket's timeout may expire slightly early.
         if answer.is_err() && begun.elapsed() > patience / 2 {
             self.unanswered.note(&peer.fingerprint, link);
         }
@@ -394,7 +397,8 @@ impl Links {
         Ok(channel)
     }
 
-    /// Sends the roster to a computer over one of `links`. It fails with "not found" only if this computer was removed.
+    /// Sends the roster to `peer` over one of `links`. The failure "not found" means that the local computer was removed from the
+    /// pool.
     pub fn send_roster(
         &self,
         peer: &Peer,
@@ -403,7 +407,7 @@ impl Links {
     ) -> Result<(), Failure> {
         let mut channel = self.dial(peer, links, CONNECT)?;
         let answer = channel.ask(&peer.name, &Hello::Roster(roster.clone()));
-        // This also measures a link that no disk uses.
+        // This provides statistics even for a link that no disk uses.
         if let Ok((link, sample)) = channel.measure() {
             self.traffic.note(&peer.name, link, sample);
         }
@@ -437,7 +441,7 @@ impl Links {
             .open(lender.term(), None)
             .map_err(|error| unreachable(&peer.name, &error));
         let (socket, facts) = opened??;
-        // A witness has no data of guests.
+        // A witness stores no guest data, so its disk needs no lanes.
         let reactors = if peer.is_witness {
             &[]
         } else {
@@ -519,7 +523,8 @@ impl Links {
                 let is_newer =
                     |own: Roster| own.pool == roster.pool && own.revision > roster.revision;
                 channel.send(&match caller.member() {
-                    // Only a newer roster proves that. A computer with an older one, or with none, has missed a change itself.
+                    // Only a newer roster proves that the caller was removed. If the local roster is older or missing, this
+                    // computer may be the one that has missed a change.
                     Err(_) if self.roster().is_some_and(is_newer) => Err(Failure::not_found(
                         "this computer was removed from the pool",
                     )),

@@ -29,15 +29,15 @@ pub(crate) const NAME: &str = "link.pem";
 pub struct Fingerprint(pub String);
 
 impl Fingerprint {
-    /// That of a certificate.
+    /// Computes the fingerprint of `certificate`.
     pub fn of(certificate: &CertificateDer<'_>) -> Self {
         Self(hex::encode(Sha256::digest(certificate)))
     }
 }
 
-/// What this computer shows to the others.
+/// This computer's certificate and key, as TLS settings.
 pub struct Identity {
-    /// What the others compare.
+    /// The fingerprint by which the other computers recognize this one.
     pub fingerprint: Fingerprint,
     /// The settings for the connections that it accepts.
     pub server: Arc<ServerConfig>,
@@ -67,7 +67,7 @@ impl Identity {
     /// A new key and its certificate, in PEM.
     ///
     /// # Errors
-    /// The kernel gives no random numbers.
+    /// The kernel's random number generator fails.
     pub fn new_pem() -> io::Result<String> {
         let made = self_signed().map_err(io::Error::other)?;
         Ok(made.cert.pem() + &made.signing_key.serialize_pem())
@@ -121,7 +121,7 @@ fn generate(path: &Path) -> io::Result<Vec<u8>> {
 #[derive(Debug)]
 pub(crate) struct OwnsItsKey(pub(crate) Arc<CryptoProvider>);
 
-/// The methods that both traits of verifiers have.
+/// The signature checks that `ServerCertVerifier` and `ClientCertVerifier` have in common.
 macro_rules! signatures {
     () => {
         fn verify_tls12_signature(

@@ -1,4 +1,5 @@
-//! How many lanes a computer may have, at either end. With 64 reactors and 24 disks, it could otherwise have 1,536.
+//! Limits the number of lanes on a computer, incoming and outgoing together. With 64 reactors and 24 disks, it could otherwise
+//! have 1,536.
 
 use std::sync::Arc;
 
@@ -6,7 +7,8 @@ use api::failure::Failure;
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 
-/// A quarter of the open files that the portals leave to operators, devices and other servers.
+/// The most lanes for a given limit of open files. The portals leave a quarter of that limit to operators, devices and other
+/// servers, and lanes may use a quarter of that share.
 fn most_within(open_files: u64) -> u64 {
     (open_files / 16).min(512)
 }

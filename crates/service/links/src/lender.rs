@@ -1,10 +1,10 @@
 //! The disks of this computer, and which server may write to them.
 //!
-//! Invariants:
-//! - The fence only rises, and is durable before any take with it is answered.
+//! The *fence* is the highest ballot that this computer has seen. A server *takes* a disk to become its writer. Invariants:
+//! - The fence only rises. It is durable before any take with that ballot is answered.
 //! - Raising it stops the writers of all disks at once.
 //! - A disk has at most one writer. A take is answered only after all writes of earlier writers have ended and were flushed.
-//! - A writer may have several connections. They share its token, so one take shuts out and drains them all.
+//! - A writer may have several connections. They share the writer's token, so one take blocks and drains them all.
 //! - A server that reconnects takes the disk again, so a write from its old connection cannot land after a newer one.
 
 use std::collections::BTreeMap;
@@ -27,11 +27,11 @@ use crate::wire::Ticket;
 
 /// The path under which a witness lends its one file.
 pub const WITNESS_PATH: &str = "/witness";
-/// Between two looks at writes that are being drained.
+/// The polling interval while waiting for writes to drain, or for a disk's file to close.
 const LOOK_AGAIN: Duration = Duration::from_millis(1);
-/// How long an opening waits for a disk that is being closed.
+/// How long [`Lender::open`] waits for a disk that is being closed.
 const CLOSING_PATIENCE: Duration = Duration::from_secs(5);
-/// Nobody may write.
+/// The token which means that nobody may write.
 const NO_WRITER: u64 = 0;
 
 /// Opens a file or block device exclusively.
@@ -41,16 +41,17 @@ pub(crate) type OpenFile = Box<dyn Fn(&Path) -> Result<FileDevice, Failure> + Se
 pub(crate) struct Disk {
     pub(crate) file: FileDevice,
     pub(crate) opening: Uuid,
-    /// It sees each change of the content, through [`Admitted::changing`].
+    /// The record of recent writes. Each change of the disk's content is reported to it through [`Admitted::changing`].
     pub(crate) memory: WriteMemory,
-    /// What was opened. A disk may appear or be swapped between a look at its path and the opening.
-    /// It is dropped after the file, and so shows when that is closed.
+    /// The `st_dev`, `st_ino` and `st_rdev` of the open file. They are read from the file, because a disk may appear or be
+    /// swapped between the check of its path and the open. This field is dropped after `file`, so a `Weak` to it shows when the
+    /// file is closed.
     node: Arc<[u64; 3]>,
     /// An operation has failed.
     is_suspect: AtomicBool,
-    /// It was closed in order to be opened again.
+    /// The disk was closed in order to be opened again.
     is_replaced: AtomicBool,
-    /// The token of who may write.
+    /// The token of the current writer, or [`NO_WRITER`].
     writer: AtomicU64,
     /// Writes that were admitted and have not ended.
     writing: AtomicU64,
@@ -101,7 +102,8 @@ impl Disk {
         writer.token != NO_WRITER && self.writer.load(SeqCst) == writer.token
     }
 
-    /// Notes a failure, so that the disk is really opened again when a server takes it back.
+    /// Passes `result` through. An error marks the disk as suspect, so that its file is reopened when a server brings the disk
+    /// back.
     pub(crate) fn noted<T>(&self, result: io::Result<T>) -> io::Result<T> {
         result.inspect_err(|_| self.is_suspect.store(true, SeqCst))
     }
@@ -112,7 +114,7 @@ pub(crate) struct Lender {
     /// Held while the fence is written.
     file: Mutex<FenceFile>,
     state: Mutex<State>,
-    /// Held while a disk is opened, by its path.
+    /// One lock for each path, held while that path is opened.
     opening: Mutex<BTreeMap<PathBuf, Arc<Mutex<()>>>>,
     open_file: OpenFile,
     /// Called when another server has fenced the server of this computer.
@@ -127,13 +129,13 @@ struct State {
     term: Option<Ballot>,
     /// All open disks, with the paths under which they were opened.
     disks: Vec<(PathBuf, Weak<Disk>)>,
-    /// All disks whose files are not closed yet, with their nodes.
+    /// All disks whose files are not closed yet, each with its [`Disk::node`].
     unclosed: Vec<(Weak<Disk>, Weak<[u64; 3]>)>,
     last_token: u64,
 }
 
 impl State {
-    /// Whether another thread has just given up the last handle of this disk, and still has its file open.
+    /// Whether another thread has just dropped the last handle of the disk `node`, but has not closed its file yet.
     fn is_closing(&mut self, node: [u64; 3]) -> bool {
         self.unclosed.retain(|(_, node)| node.strong_count() > 0);
         let mut unused = self
@@ -143,8 +145,10 @@ impl State {
         unused.any(|(_, its)| its.upgrade().is_some_and(|its| *its == node))
     }
 
-    /// The open disk that `path` leads to, or else the one that it led to. Servers may know one disk under several paths. A disk
-    /// keeps the latest one, so that a new disk at its old path is not taken for its replacement.
+    /// Returns the open disk that `path` now leads to (`node`), or else the disk that was last opened under `path`.
+    ///
+    /// Servers may know one disk under several paths. Only the latest path is remembered, so that a new disk at an earlier path
+    /// is not mistaken for a replacement.
     fn disk(&mut self, path: &Path, node: Option<[u64; 3]>) -> Option<Arc<Disk>> {
         let open = self
             .disks
@@ -194,8 +198,8 @@ impl Lender {
         self.state.lock().term
     }
 
-    /// Chooses a ballot above `seen` for the server of this computer, and fences this computer with it. So no ballot is used
-    /// twice.
+    /// Chooses a ballot for the local server, with an epoch above both `seen` and the fence. Raises the fence to that ballot, so
+    /// that no ballot is used twice.
     pub(crate) fn begin_term(&self, seen: u64, key: u64) -> io::Result<()> {
         let file = self.file.lock();
         let epoch = self.fence().epoch.max(seen).checked_add(1);
@@ -225,7 +229,7 @@ impl Lender {
         Ok(())
     }
 
-    /// Raises the fence to `ballot`, unless it is there or higher. Blocks.
+    /// Raises the fence to `ballot`, unless it is already that high. Blocks.
     pub(crate) fn raise(&self, ballot: Ballot) -> io::Result<()> {
         let file = self.file.lock();
         if ballot > self.fence() {
@@ -238,8 +242,10 @@ impl Lender {
         Ok(())
     }
 
-    /// The disk at `path`. With `reopen`, which only the newest server may ask for, one that has failed or was swapped is opened
-    /// again. Blocks.
+    /// Opens the disk at `path`, or returns it if it is open already. Blocks.
+    ///
+    /// A disk that has failed or was swapped is closed and opened again if `reopen` is at least as high as the fence, or if no
+    /// server has taken the disk with the current ballot.
     pub(crate) fn open(&self, path: &Path, reopen: Option<Ballot>) -> Result<Arc<Disk>, Failure> {
         let turn = {
             let mut opening = self.opening.lock();
@@ -266,14 +272,14 @@ impl Lender {
         }
         let mut file = None;
         if let Some(disk) = known {
-            // A file that was deleted exists only as long as it is open.
+            // If the path is gone, the disk is not reopened: a deleted file exists only as long as it is open.
             let is_swapped = node.is_some_and(|node| node != *disk.node);
             let is_doubtful = is_swapped || node.is_some() && disk.is_suspect.load(SeqCst);
             if is_swapped {
                 file = Some((self.open_file)(path)?);
             }
             let state = self.state.lock();
-            // Only the server that writes to it may have it closed.
+            // A disk that the current writer has taken is reopened only at that server's request.
             let is_unused =
                 disk.writer.load(SeqCst) == NO_WRITER && disk.claim.lock().0 < state.fence;
             if !is_doubtful || !(is_unused || reopen.is_some_and(|ballot| ballot >= state.fence)) {
@@ -282,7 +288,7 @@ impl Lender {
             disk.is_replaced.store(true, SeqCst);
             disk.writer.store(NO_WRITER, SeqCst);
             drop(state);
-            // The file's lock is released when its last operation has ended. Until then it cannot be opened.
+            // The file's lock is released when its last operation has ended. Until then the file cannot be opened again.
             disk.file.close();
         }
         let file = file.map_or_else(|| (self.open_file)(path), Ok)?;
@@ -322,7 +328,8 @@ impl Lender {
         ballot: Ballot,
         number: u64,
     ) -> io::Result<Writer> {
-        // Also if the fence is there already: the server of this computer may not have been stopped yet.
+        // Call `raise` even if the fence is already that high. Another take may have raised it, and may still be stopping the
+        // local server under the lock.
         let lender = Arc::clone(self);
         let raised = reactor::unblock(move || lender.raise(ballot)).await;
         raised.map_err(io::Error::other)??;
@@ -350,7 +357,7 @@ impl Lender {
                 Vec::from_iter(state.disks.iter().filter_map(|(_, disk)| disk.upgrade())),
             )
         };
-        // A token that is in force belongs to the ballot of the fence.
+        // Raising the fence cancels all tokens, so a valid token always belongs to the fence's ballot.
         let writer = Writer {
             ballot,
             token: ticket.token,

@@ -4,7 +4,7 @@
 //! certificates. A connection carries either one request in JSON ([`Channel`]) or the I/O of one disk ([`LentDisk`]), or
 //! the connection of a guest ([`tunnel`]).
 //!
-//! A server writes to a disk only through the lender of the disk's computer, also if that is its own. The lender lets only the
+//! A server writes to a disk only through the lender of the disk's computer, even if the disk is local. The lender lets only the
 //! server with the highest [`Ballot`] write. See `docs/decisions/0014-machines.md`.
 //!
 //! To the volume manager, a lent disk is a `BlockDevice` that names its server.

@@ -13,17 +13,17 @@ use crate::channel::{Channel, Hello};
 use crate::identity::{Fingerprint, Identity};
 use crate::roster::Peer;
 
-/// The most connections that have a thread. Those of disks move to a reactor.
+/// The most connections that have a thread. Disk connections move to a reactor, and then no longer count.
 const MOST_CONNECTIONS: usize = 128;
-/// After an error of accept(2), such as too many open files.
+/// The pause after an error of accept(2), such as too many open files.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Who has connected.
+/// The computer at the other end of an incoming connection.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// Of its certificate.
+    /// The fingerprint of the caller's certificate.
     pub fingerprint: Fingerprint,
-    /// `None` if it is not a computer of the pool.
+    /// The caller's entry in the roster. `None` if it is not a computer of the pool.
     pub peer: Option<Peer>,
 }
 
@@ -88,7 +88,7 @@ pub(crate) fn listen(
         })
     };
     let listeners = match addresses {
-        // The socket for IPv6 takes IPv4 too, unless the computer has no IPv6 or separates the two.
+        // The IPv6 socket accepts IPv4 too, unless the computer has no IPv6 or keeps the two separate.
         [] => match (
             bind(([0_u16; 8], port).into()),
             bind(([0_u8; 4], port).into()),
@@ -138,7 +138,7 @@ fn admit(
     };
     let (identity, handle) = (Arc::clone(identity), Arc::clone(handle));
     let serve = move || {
-        // Only a member's connection is safe from being replaced by a newer one.
+        // At the connection limit, a new connection displaces an older one. `keep` protects a pool member's connection from that.
         let keep = || {
             slot.set_busy();
         };

@@ -1,4 +1,4 @@
-//! The text of an invitation, which an operator pastes: a prefix, and bytes with a check sum in Base64.
+//! The text of an invitation, which an operator pastes: a prefix, followed by bytes and their checksum in Base64.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -6,14 +6,15 @@ use sha2::{Digest, Sha256};
 
 const CHECK_BYTES: usize = 3;
 
-/// The text for `bytes`.
+/// Encodes `bytes` and their checksum, after `prefix`.
 pub fn encode(prefix: &str, mut bytes: Vec<u8>) -> String {
     let check = Sha256::digest(&bytes);
     bytes.extend(&check[..CHECK_BYTES]);
     format!("{prefix}{}", URL_SAFE_NO_PAD.encode(bytes))
 }
 
-/// The bytes of a text. It may be broken over lines, be quoted, or follow the rest of a command.
+/// Decodes an invitation. The text may be broken over lines, be quoted, or follow the rest of a command. Returns `None` if the
+/// prefix is missing or the text is damaged.
 pub fn decode(prefix: &str, text: &str) -> Option<Vec<u8>> {
     let letters = text
         .split_once(prefix)?
@@ -27,7 +28,7 @@ pub fn decode(prefix: &str, text: &str) -> Option<Vec<u8>> {
         .then(|| bytes.to_vec())
 }
 
-/// The bytes of a fingerprint or of a secret.
+/// Decodes a fingerprint or a secret from hexadecimal. Invalid text yields no bytes.
 pub fn from_hexadecimal(text: &str) -> impl Iterator<Item = u8> {
     hex::decode(text).into_iter().flatten()
 }

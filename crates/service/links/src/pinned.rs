@@ -14,7 +14,7 @@ use crate::identity::{Fingerprint, OwnsItsKey, self_signed};
 
 /// A self-signed certificate whose key exists only in the memory of this process.
 pub struct Certificate {
-    /// What the other servers compare.
+    /// The fingerprint that the other servers check.
     pub fingerprint: Fingerprint,
     config: Arc<ServerConfig>,
 }
@@ -23,7 +23,7 @@ impl Certificate {
     /// Creates a key and its certificate.
     ///
     /// # Errors
-    /// The kernel gives no random numbers.
+    /// The kernel's random number generator fails.
     pub fn generate() -> Result<Self, Failure> {
         Self::try_generate().map_err(|error| {
             Failure::failed(format!(
@@ -47,10 +47,10 @@ impl Certificate {
         })
     }
 
-    /// The server's end of a new connection. The caller moves its bytes.
+    /// Creates the TLS server state for a new connection. The caller passes the bytes between that state and the socket.
     ///
     /// # Errors
-    /// Those of rustls.
+    /// rustls cannot create the connection.
     pub fn accept(&self) -> Result<ServerConnection, rustls::Error> {
         let mut connection = ServerConnection::new(Arc::clone(&self.config))?;
         connection.set_buffer_limit(None);
@@ -84,7 +84,7 @@ pub fn connect(
         .map(|()| StreamOwned::new(connection, socket))
 }
 
-/// The same as a [`Channel`].
+/// Like [`connect`], but returns a [`Channel`].
 ///
 /// # Errors
 /// As for [`connect`].

@@ -28,37 +28,38 @@ use crate::lane_budget::Permit;
 use crate::stream::Handshaken;
 use crate::wire::{DiskFacts, Frame, Kind, Ticket};
 
-/// After this much silence, a new connection is tried beside the old one.
+/// After this much silence, a new connection is attempted while the old one stays open.
 const REDIAL_AFTER: Duration = Duration::from_millis(600);
-/// After this much silence, the computer counts as gone. A stall of one second is shorter, with TCP's retransmissions.
+/// After this much silence, the computer counts as down. A network stall of one second stays below this, even with the delay of
+/// TCP's retransmissions.
 pub(crate) const SILENCE: Duration = Duration::from_secs(2);
 const TICK: Duration = Duration::from_millis(50);
 
-/// The numbers of requests, for all disks of this process.
+/// The last request number that was used. All disks of this process share the sequence.
 static LAST_ID: AtomicU64 = AtomicU64::new(0);
 
-/// A number that is higher than all before it.
+/// Returns a request number that is higher than all earlier ones.
 pub(crate) fn next_id() -> u64 {
     LAST_ID.fetch_add(1, SeqCst) + 1
 }
 
-/// What the connection of a disk needs from its computer.
+/// The services that a disk's session needs from the local computer's links.
 pub(crate) trait Route: Send + Sync + 'static {
     /// Connects again, and tries the link `silent` last. Blocks.
     fn dial(&self, silent: Option<SocketAddr>) -> io::Result<(Handshaken, DiskFacts)>;
     /// Opens a lane on `link`. Blocks.
     fn dial_lane(&self, link: SocketAddr, ticket: Ticket) -> io::Result<(Handshaken, Permit)>;
-    /// `link` has stayed silent while the lender answered on another one.
+    /// Reports that `link` has stayed silent while the lender answered on another link.
     fn stalled(&self, link: SocketAddr);
-    /// What the main connection has done on `link` lately.
+    /// Reports the recent TCP statistics of the main connection on `link`.
     fn measured(&self, link: SocketAddr, sample: Sample);
     /// The ballot of this computer's server, while it serves or takes over.
     fn term(&self) -> Option<Ballot>;
-    /// A lender has this epoch.
+    /// Reports the epoch of a lender's fence, so that the next takeover chooses a higher one.
     fn saw_epoch(&self, epoch: u64);
 }
 
-/// Why all requests fail.
+/// The reason why a disk has become unusable. All further requests fail with it.
 #[derive(Clone, Debug)]
 enum End {
     Disconnected(String),
@@ -74,11 +75,11 @@ impl End {
     }
 }
 
-/// What the handle of a disk and its tasks share.
+/// The state that a remote disk's handle shares with its session and its lanes.
 #[derive(Default)]
 pub(crate) struct Remote {
     main: Mutex<Queue>,
-    /// The reactors that may have a lane, by their numbers.
+    /// The reactors that may have a lane, indexed by reactor ID.
     slots: Vec<(Handle, Mutex<Slot>)>,
     end: OnceLock<End>,
     /// The ballot with which the disk was taken.
@@ -92,7 +93,7 @@ pub(crate) struct Remote {
 }
 
 impl Remote {
-    /// `reactors` may have lanes. They are all reactors of one runtime, or none.
+    /// `reactors` are the reactors that may get a lane. Pass either all reactors of one runtime, or none.
     pub(crate) fn new(reactors: &[Handle]) -> Self {
         Self {
             slots: reactors
@@ -108,7 +109,8 @@ impl Remote {
         answer.await
     }
 
-    /// Sends requests on one connection, so that the lender begins them in this order. That also holds if they are repeated.
+    /// Sends requests on one connection, so that the lender begins them in this order. The order also holds if they are sent
+    /// again.
     pub(crate) fn enqueue<const N: usize>(
         &self,
         frames: [Frame; N],
@@ -124,7 +126,8 @@ impl Remote {
         let mut queue = lane.unwrap_or(&self.main).lock();
         frames.map(|frame| {
             let (asked, answer) = answer::operation(&self.counts);
-            // Under the lock, because the queues are emptied after the end is set.
+            // Check `end` under the queue's lock. `Remote::end` sets it before it empties the queues, so no request is left
+            // behind.
             match self.end.get() {
                 Some(end) => asked.put(Err(end.error())),
                 None => queue.push(Request {
@@ -141,7 +144,7 @@ impl Remote {
         reactor.is_current().then_some(slot)
     }
 
-    /// Fails if all requests do.
+    /// Fails if the disk was disconnected, or was taken by another server.
     pub(crate) fn check(&self) -> io::Result<()> {
         self.end.get().map_or(Ok(()), |end| Err(end.error()))
     }
@@ -159,12 +162,12 @@ impl Remote {
         self.is_reconnecting.load(SeqCst)
     }
 
-    /// The link that it uses, unless it has ended.
+    /// The link of the main connection. `None` once the disk has become unusable.
     pub(crate) fn link(&self) -> Option<SocketAddr> {
         self.link.lock().filter(|_| self.end.get().is_none())
     }
 
-    /// Makes it try the other links once, although its own one works.
+    /// Makes the session try once to move to another link, even though the current link works.
     pub(crate) fn change_link(&self) {
         self.wants_other_link.store(true, SeqCst);
     }
@@ -173,7 +176,7 @@ impl Remote {
         self.end(End::Disconnected("the disk was closed".to_owned()));
     }
 
-    /// Fails the requests that were not sent. The first end stays, and is returned.
+    /// Makes the disk unusable, and fails the requests that were not sent yet. Only the first reason is kept, and it is returned.
     fn end(&self, end: End) -> &End {
         let end = self.end.get_or_init(|| end);
         let mut waiting = self.main.lock().take_waiting();

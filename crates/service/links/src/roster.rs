@@ -1,4 +1,5 @@
-//! `STATE/machines.json`: the computers of the pool. The pool has the original, and the serving server sends it to each computer.
+//! `STATE/machines.json`: the computers of the pool. The original is in the pool's configuration, and the active server sends a
+//! copy to each computer.
 
 use std::net::SocketAddr;
 
@@ -29,7 +30,7 @@ pub struct Roster {
 pub struct Peer {
     /// Its name.
     pub name: String,
-    /// Of its certificate.
+    /// The fingerprint of its certificate.
     pub fingerprint: Fingerprint,
     /// Where it listens, the preferred link first.
     pub links: Vec<SocketAddr>,

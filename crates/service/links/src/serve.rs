@@ -1,7 +1,7 @@
 //! The lender's end of a connection that carries the I/O of one disk.
 //!
-//! All requests of one reception begin in the same turn of the reactor. So their durable writes are one batch of the disk, with
-//! one flush, and their answers leave together.
+//! All requests that one read of the socket returns begin in the same turn of the reactor. So their durable writes reach the disk
+//! as one batch with one flush, and their answers are sent together.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -24,17 +24,17 @@ use crate::wire::{
     self, DATA_MAX_BYTES, Frame, Kind, WINDOW_BYTES, WINDOW_REQUESTS, WITHOUT_CHECKSUMS,
 };
 
-/// A client that sends nothing for this long has gone. Clients ping four times a second.
+/// A client that sends nothing for this long counts as gone. Clients ping five times a second.
 const IDLE: Duration = Duration::from_secs(20);
 /// The shortest time between two pongs.
 const PONG_EVERY: Duration = Duration::from_millis(100);
 
-/// How the connections of a lender learn that its daemon ends.
+/// Tells the lender's connections that the daemon is stopping.
 #[derive(Default)]
 pub(crate) struct Ending {
-    /// Takes are not answered any more: the next server must not begin with this process.
+    /// If set, takes are no longer answered. A server must not complete its takeover with a process that is about to end.
     pub(crate) holds_takes: AtomicBool,
-    /// Clients are told to do without this computer.
+    /// If set, each connection sends a goodbye frame, so that its client stops waiting for this computer.
     pub(crate) says_goodbye: AtomicBool,
     pub(crate) changed: Event,
     pub(crate) connections: AtomicUsize,
@@ -92,7 +92,7 @@ pub(crate) async fn serve(
     }
     connection.ending.connections.fetch_sub(1, SeqCst);
     if connection.disk.is_writer(connection.writer.get()) {
-        // The server may reconnect. It could not continue if the disk had been closed meanwhile.
+        // Keep the disk open for a while. The server may reconnect, and could not continue if the disk had been closed meanwhile.
         reactor::sleep(SILENCE).await;
     }
 }
@@ -125,7 +125,8 @@ impl Connection {
         loop {
             if self.ending.says_goodbye.load(SeqCst) {
                 stream.send(&[Frame::new(Kind::Goodbye, 0, 0)]).await?;
-                // The client closes first: a reset could overtake the frame.
+                // Wait for the client to close the connection. If this end closed first, a TCP reset could overtake the goodbye
+                // frame.
                 return std::future::pending().await;
             }
             std::mem::swap(&mut frames, &mut *self.outbox.borrow_mut());
@@ -159,7 +160,7 @@ impl Connection {
                     "the disk was opened again, or the client was removed from the pool",
                 ));
             }
-            // Only in answer to something, so that a link that works in one direction counts as down.
+            // A pong is sent only after receiving data, so that a link that works in just one direction counts as down.
             if now - ponged >= PONG_EVERY && self.outbox.borrow().is_empty() {
                 ponged = now;
                 self.post(Frame::new(Kind::Pong, self.lender.fence().epoch, 0));
@@ -183,9 +184,10 @@ impl Connection {
         self.open.set((requests + 1, bytes + weight));
         let (this, id) = (Rc::clone(self), request.id);
         match request.kind {
-            // It is noted before the next request begins, which is its write.
+            // Record the announcement now, before the next request begins. That request is the announced write.
             Kind::Announce => self.answer(id, weight, self.announce(&request)),
-            // A task is as large as the largest operation that it may run, and is copied when it starts.
+            // Durable writes get their own, smaller future. A future is as large as the largest operation that it may run, and is
+            // copied when its task starts.
             Kind::WriteDurably => reactor::begin_detached(async move {
                 this.answer(id, weight, this.write_durably(request).await);
             }),

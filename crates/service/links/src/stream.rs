@@ -11,14 +11,14 @@ use rustls::Connection;
 use crate::channel::Channel;
 use crate::wire::{Decoder, Frame};
 
-/// The most that one read of the socket brings.
+/// The most bytes that one read of the socket returns.
 const RECEIVE_BYTES: usize = 256 << 10;
 
-/// Encrypted data is sent once there is this much. A slow processor would otherwise be silent during a long frame, and the other
-/// end would take the link for broken.
+/// Encrypted data is sent as soon as there are this many bytes. Otherwise a slow processor would send nothing while it encrypts a
+/// long frame, and the other end would consider the link broken.
 const ENCRYPT_BYTES: usize = 64 << 10;
 
-/// A connection on its way to a reactor.
+/// A connection that has completed its handshake, and is not registered with a reactor yet.
 pub(crate) struct Handshaken {
     socket: Accepted,
     tls: Option<Connection>,
@@ -38,7 +38,7 @@ impl Handshaken {
         self.socket.peer_addr()
     }
 
-    /// Makes it a stream of this thread's reactor.
+    /// Registers the connection with this thread's reactor.
     pub(crate) fn into_stream(self) -> io::Result<Stream> {
         Ok(Stream {
             socket: self.socket.into_stream()?,
@@ -50,14 +50,15 @@ impl Handshaken {
     }
 }
 
-/// One task may receive while another sends. After a call was dropped, only the other direction is of use.
+/// A connection that carries frames. One task may receive while another sends. If a send or a receive is cancelled, that
+/// direction must not be used again.
 pub(crate) struct Stream {
     socket: TcpStream,
     tls: Option<RefCell<Connection>>,
     decoder: RefCell<Decoder>,
     /// Frames that have arrived, and were not fetched yet.
     frames: RefCell<VecDeque<Frame>>,
-    /// What the socket is read into.
+    /// The buffer for reads of the socket.
     buffer: Cell<BytesMut>,
 }
 
@@ -101,7 +102,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Waits for more bytes. [`Stream::next_frame`] then gives the frames that they complete.
+    /// Waits for more bytes. [`Stream::next_frame`] then returns the frames that they complete.
     pub(crate) async fn receive(&self) -> io::Result<()> {
         let mut buf = self.buffer.take();
         buf.clear();
@@ -163,14 +164,14 @@ impl Stream {
         }
     }
 
-    /// Has the kernel drop what is not sent yet when the stream is dropped.
+    /// Makes the kernel discard unsent data when the stream is dropped.
     pub(crate) fn abandon(&self) {
-        // Late frames are refused anyway.
+        // A failure does no harm, because the other end refuses late frames anyway.
         let _ = self.reset_when_dropped();
     }
 }
 
-/// The same parts in batches. Each ends with the part that brings it to [`ENCRYPT_BYTES`].
+/// Splits `parts` into batches. A batch ends with the part that brings its length to at least [`ENCRYPT_BYTES`].
 fn batches<'a>(parts: &'a [IoSlice<'a>]) -> impl Iterator<Item = &'a [IoSlice<'a>]> {
     let mut length = 0;
     parts.split_inclusive(move |part| {

@@ -24,7 +24,7 @@ const DISK_BYTES: u64 = 16 << 20;
 
 struct Computer {
     links: Arc<Links>,
-    /// Two ways to it.
+    /// Two relays to this computer, one for each of its links.
     cables: [Cable; 2],
     folder: Arc<TempDir>,
     runtime: Runtime,
@@ -97,7 +97,7 @@ impl Computer {
     }
 }
 
-/// A disk whose operations block.
+/// A lent disk with blocking operations, for use on the test's thread.
 struct Disk(Arc<LentDisk>, reactor::Handle);
 
 impl Disk {
@@ -235,7 +235,7 @@ fn a_write_that_was_held_in_a_failed_link_does_not_land_on_a_newer_one() {
     a.links.begin_term(1).unwrap();
     disk.take().unwrap();
     b.cables.iter().for_each(Cable::hold_connections);
-    // It completes over a new connection.
+    // This write is held in the old connection, and completes over a new one.
     disk.write(1).unwrap();
     disk.write(2).unwrap();
     assert!(
@@ -264,7 +264,7 @@ fn the_second_link_is_used_and_without_any_the_disk_is_disconnected() {
         cut.elapsed()
     );
     assert_eq!(disk.0.in_flight(), 0);
-    // The write that failed is still on its way. It must not land once the disk was taken back.
+    // The failed write is still held in the cable. It must not land after the disk was taken again.
     b.cables.iter().for_each(Cable::repair);
     let again = a.open("b", &path);
     again.take().unwrap();
@@ -279,7 +279,7 @@ fn the_second_link_is_used_and_without_any_the_disk_is_disconnected() {
 fn a_link_that_accepts_connections_and_then_stalls_is_tried_last() {
     let [a, b, _w] = pool(true);
     let (both, mut roster) = (b.peer("b"), a.links.roster().unwrap());
-    // The disk begins on the first link, however slow its handshake is.
+    // List only the first link, so that the disk starts on it even if its handshake is slow.
     roster.revision = 2;
     roster.computers[1].links.truncate(1);
     a.links.adopt(roster.clone()).unwrap();
@@ -435,7 +435,7 @@ fn computers_use_the_highest_common_version_and_refuse_an_unknown_request() {
     let [a, b, _w] = pool(true);
     let channel = a.links.call(&b.peer("b")).unwrap();
     assert_eq!(channel.version(), crate::Version::Six);
-    // What OpenSSL prints when it offers these versions, and sends a request of a later one.
+    // Returns OpenSSL's output when it offers these protocol versions, and sends a request that no version knows yet.
     let answer = |alpn: &[&str]| {
         let mut openssl = Command::new("openssl");
         openssl.args([
@@ -538,7 +538,7 @@ fn openssl_needs_tls_1_3_and_the_key_of_a_server() {
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        // It has ended already if the handshake has failed.
+        // The write fails if OpenSSL has already exited after a failed handshake.
         let _ = writeln!(child.stdin.take().unwrap(), "{hello}");
         let mut line = String::new();
         BufReader::new(child.stdout.take().unwrap())

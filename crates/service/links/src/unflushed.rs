@@ -7,13 +7,13 @@ use std::sync::atomic::Ordering::SeqCst;
 
 /// Counts the changes that were made through one handle of a disk.
 pub(crate) struct Unflushed {
-    /// Changes that have ended or were given up, and that were not durable then.
+    /// The number of changes that have ended or were cancelled without being durable.
     changes: AtomicU64,
-    /// So many of them are durable.
+    /// How many of `changes` a flush has made durable since.
     flushed: AtomicU64,
 }
 
-/// A change in flight. It counts when it is dropped, unless it is known to be durable.
+/// A change in flight. Dropping it counts it as unflushed, unless `is_durable` is set.
 pub(crate) struct Change<'a> {
     unflushed: &'a Unflushed,
     pub(crate) is_durable: bool,
@@ -28,7 +28,7 @@ impl Drop for Change<'_> {
 }
 
 impl Unflushed {
-    /// Others may have written to the disk before, so the first flush is never left out.
+    /// Starts with one unflushed change. Others may have written to the disk before, so the first flush must not be skipped.
     pub(crate) fn new() -> Self {
         Self {
             changes: AtomicU64::new(1),
@@ -43,8 +43,8 @@ impl Unflushed {
         }
     }
 
-    /// Runs `flush`, unless all changes that have ended are durable. `abandoned` gives the number of operations that were given
-    /// up and still run. Such a change may land after the flush, so the next flush is not left out either.
+    /// Runs `flush`, unless all changes that have ended are durable. `abandoned` returns the number of operations that were
+    /// cancelled but still run. Such an operation may reach the disk after this flush, so the next flush is not skipped either.
     pub(crate) async fn flush<E>(
         &self,
         abandoned: impl FnOnce() -> u64,
@@ -71,7 +71,7 @@ mod tests {
 
     use super::*;
 
-    /// Whether the disk was asked.
+    /// Calls [`Unflushed::flush`], and returns whether it really flushed the disk. `during` runs as the flush.
     fn flushes(
         unflushed: &Unflushed,
         abandoned: u64,

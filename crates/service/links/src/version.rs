@@ -13,7 +13,7 @@ pub enum Version {
     Four,
     /// The computer knows the commands and arguments of version 0.4.0.
     Five,
-    /// The computer knows those that were added after version 0.4.0, and the frames for announcements and digests.
+    /// The computer knows the commands and arguments added after version 0.4.0, and the frames for announcements and digests.
     Six,
 }
 
@@ -28,7 +28,7 @@ const NAMES: [(Version, &[u8]); 6] = [
 ];
 
 impl Version {
-    /// Its number, as [`Command::link_version`](api::protocol::Command::link_version) gives it.
+    /// The version's number, as [`Command::link_version`](api::protocol::Command::link_version) returns it.
     pub fn number(self) -> u8 {
         match self {
             Self::One => 1,
@@ -40,7 +40,7 @@ impl Version {
         }
     }
 
-    /// What this computer offers and accepts.
+    /// The ALPN names of the versions that this computer offers and accepts.
     pub(crate) fn offered() -> Vec<Vec<u8>> {
         NAMES.iter().map(|(_, name)| name.to_vec()).collect()
     }

@@ -16,12 +16,12 @@ pub const WINDOW_REQUESTS: usize = 512;
 /// The most bytes that these requests may read and write together.
 pub const WINDOW_BYTES: u64 = 64 << 20;
 
-/// See [`Kind::Write`].
+/// A flag for `b` of a [`Kind::Write`]: the data needs no checksums, so the lender need not remember the write for a takeover.
 pub(crate) const WITHOUT_CHECKSUMS: u64 = 1;
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $number:literal,)*) => {
-        /// What a frame says. `a` and `b` are the two numbers of its header.
+        /// The type of a frame. `a` and `b` are the two numeric arguments in its header.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Kind {
             $($(#[$doc])* $name = $number,)*
@@ -41,19 +41,19 @@ macro_rules! kinds {
 kinds! {
     /// A kind of a later version. A lender answers that it is not supported.
     Unknown = 0,
-    /// The client is there. In a tunnel the active server sends it, and the standby's [`Kind::Pong`] repeats `a`.
+    /// Shows that the client is alive. In a tunnel the active server sends it, and the standby's [`Kind::Pong`] repeats `a`.
     Ping = 1,
     /// Makes this connection the disk's only writer, with the ballot of epoch `a` and key `b`. The answer's `a` is the token with
     /// which further connections can share that right. A lender that does not allow them answers 0.
     Take = 2,
     /// Reads `b` bytes at `a`.
     Read = 3,
-    /// The same, past the page cache.
+    /// Like [`Kind::Read`], but bypasses the page cache.
     ReadPastCache = 4,
-    /// Writes the data at `a`. `b` is [`WITHOUT_CHECKSUMS`] if the lender need not remember it, and otherwise 0.
+    /// Writes the data at `a`. `b` is [`WITHOUT_CHECKSUMS`] or 0.
     Write = 5,
-    /// The same, and makes it durable. Unless the answer's `a` is 1, a flush must follow: the lender's own has failed, or it
-    /// runs version 0.2.0 and the data is longer than 256 KiB.
+    /// Like [`Kind::Write`], but also makes the data durable. Unless the answer's `a` is 1, the client must still flush: either
+    /// the lender's own flush has failed, or the lender runs version 0.2.0 and the data is longer than 256 KiB.
     WriteDurably = 6,
     /// As [`Kind::Write`], for a heartbeat.
     WriteThrough = 7,
@@ -63,22 +63,23 @@ kinds! {
     WriteBack = 9,
     /// Zeroes `b` bytes at `a`.
     Zero = 10,
-    /// The same, and deallocates them.
+    /// Like [`Kind::Zero`], but also deallocates the bytes.
     Deallocate = 11,
     /// Discards `b` bytes at `a`.
     Discard = 12,
     /// Allocates `b` bytes at `a`.
     Allocate = 13,
-    /// Asks about `b` bytes at `a`. The answer's `a` is 1 if its first `b` bytes are allocated.
+    /// Asks whether `b` bytes at `a` are allocated. The answer describes the start of that range: its `b` is the length of the
+    /// first run, and its `a` is 1 if that run is allocated.
     Allocation = 14,
     /// Asks for the disk's condition. The answer's data is JSON.
     Condition = 15,
-    /// [Vouches](block::BlockDevice::vouch) for ranges as of the moment `a`. The data has the start and the end of each. `b` is
-    /// the memory that checksums may need. The answer's `a` is the present moment. Only a lender that answers a take with a
-    /// token knows it.
+    /// [Vouches](block::BlockDevice::vouch) for ranges as of the moment `a`. The data has the start and the end of each range.
+    /// `b` is the memory, in bytes, that checksums may need. The answer's `a` is the present moment. Only a lender that answers a
+    /// take with a token supports this request.
     Vouch = 16,
-    /// [Announces](block::Announced) a write to the bytes of a volume from `a` to `b`. The data has the other fields. The
-    /// answer's `a` is the name of the list.
+    /// [Announces](block::Announced) a write to the bytes of a volume from `a` to `b`. The data has the other fields of the
+    /// announcement. The answer's `a` is the name of the lender's list of announced writes.
     Announce = 17,
     /// Reads `b` bytes at `a`. The answer's data has the [digest](block::digests) of each block.
     Digests = 18,
@@ -88,7 +89,7 @@ kinds! {
     Credit = 33,
     /// In a tunnel: the sender's side of the guest's connection is closed. `a` is 1 if the active server is stopping.
     End = 34,
-    /// The lender is there. `a` is the epoch of its fence.
+    /// Shows that the lender is alive. `a` is the epoch of its fence.
     Pong = 64,
     /// The request has succeeded.
     Done = 65,
@@ -101,7 +102,7 @@ kinds! {
 /// One frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// What it says.
+    /// The frame's type.
     pub kind: Kind,
     /// The request's number, which its answer repeats. Each request of a server has a higher one than those before it.
     pub id: u64,
@@ -126,12 +127,12 @@ impl Frame {
         }
     }
 
-    /// The same frame with data.
+    /// Attaches `data` to the frame.
     pub fn with(self, data: Bytes) -> Self {
         Self { data, ..self }
     }
 
-    /// What a request counts against [`WINDOW_BYTES`].
+    /// The number of bytes that this request counts against [`WINDOW_BYTES`].
     pub fn weight(&self) -> u64 {
         match self.kind {
             Kind::Read | Kind::ReadPastCache | Kind::Digests => self.b,
@@ -168,7 +169,7 @@ impl Frame {
         Self::new(Kind::Failed, class, errno.into()).with(error.to_string().into())
     }
 
-    /// An answer as a result.
+    /// Converts an answer to a result: [`Kind::Done`] is a success, and any other frame is decoded as an error.
     pub fn into_result(self) -> io::Result<Self> {
         if self.kind == Kind::Done {
             return Ok(self);
@@ -232,7 +233,7 @@ impl Begun {
 }
 
 impl Decoder {
-    /// For a new connection. See [`Frame::header`] for `unencrypted`.
+    /// Creates a decoder for a new connection. See [`Frame::header`] for `unencrypted`.
     pub fn new(unencrypted: bool) -> Self {
         Self {
             unencrypted,
@@ -244,7 +245,7 @@ impl Decoder {
     /// Takes bytes from `received` until a frame is complete. After `None`, it has taken all of them.
     ///
     /// # Errors
-    /// The bytes are no frame. The connection must be closed.
+    /// The bytes are not a valid frame. The connection must be closed.
     pub fn decode(&mut self, received: &mut &[u8]) -> io::Result<Option<Frame>> {
         if self.begun.is_none() {
             let missing = HEADER_BYTES - self.header.len();
@@ -287,15 +288,15 @@ const CLASSES: [io::ErrorKind; 5] = [
     io::ErrorKind::Unsupported,
     io::ErrorKind::StorageFull,
 ];
-/// The class that says that a higher ballot has taken the computer.
+/// The error class which means that a server with a higher ballot has fenced the client.
 const TAKEN: u64 = 255;
 
-/// What a lender says of a disk that it has opened.
+/// The lender's answer when it has opened a disk.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct DiskFacts {
     pub(crate) size_bytes: u64,
     pub(crate) alignment_bytes: usize,
-    /// Changes whenever the lender opens the disk again. Writes that were not flushed may be lost then.
+    /// A random ID that changes whenever the lender opens the disk again. Writes that were not flushed may be lost then.
     pub(crate) opening: uuid::Uuid,
     /// The epoch of the lender's fence.
     pub(crate) epoch: u64,
@@ -303,10 +304,10 @@ pub(crate) struct DiskFacts {
     pub(crate) encrypted: bool,
 }
 
-/// Names one take of one disk. A lane writes as a part of it.
+/// Identifies one take of one disk. A lane presents it to share that take's right to write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Ticket {
-    /// See [`DiskFacts::opening`]. Tokens begin anew when the lender restarts.
+    /// See [`DiskFacts::opening`]. The token alone is not unique, because tokens start from 1 again when the lender restarts.
     pub(crate) opening: uuid::Uuid,
     pub(crate) token: u64,
 }
@@ -365,7 +366,7 @@ struct Report {
     is_deleted: bool,
     is_moved: bool,
     moved_to: Option<String>,
-    /// Free and missing bytes.
+    /// The `free_bytes` and `missing_bytes` of a [`Room`].
     room: Option<(u64, u64)>,
     is_in_memory: bool,
     copy_on_write: Option<String>,

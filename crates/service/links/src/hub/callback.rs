@@ -13,7 +13,7 @@ use crate::channel::Hello;
 use crate::identity::Fingerprint;
 use crate::roster::Peer;
 
-/// A server that has not connected by itself for this long needs them.
+/// The witness offers connections to a server that has not connected to it directly for this long.
 const UNREACHED: Duration = Duration::from_secs(3);
 
 /// The byte with which the witness says that it has left TLS.
@@ -22,14 +22,14 @@ const LEFT_TLS: u8 = b'\n';
 /// What a witness knows of each server.
 #[derive(Default)]
 pub(super) struct Callers {
-    /// When it has last connected by itself.
+    /// When each server last connected to the witness directly.
     pub(super) reached: Mutex<BTreeMap<Fingerprint, Instant>>,
-    /// Each thread that keeps a connection ready holds a clone.
+    /// Counts the threads for each server: each thread that keeps a connection ready holds a clone of the `Arc`.
     offering: Mutex<BTreeMap<Fingerprint, Arc<()>>>,
 }
 
 impl Links {
-    /// A witness calls this every second. It keeps connections ready at each server that does not reach it.
+    /// Keeps connections ready at each server that cannot reach this witness. A witness calls it every second.
     pub fn offer_callbacks(self: &Arc<Self>) {
         let computers = self
             .roster()
@@ -66,7 +66,7 @@ impl Links {
         !is_reached && !peer.is_witness && self.me().is_some_and(|me| me.is_witness)
     }
 
-    /// Offers a connection, and returns when the server has begun to use it, or when it is too old.
+    /// Offers one connection. Returns when the server begins to use it, or when it has been unused for [`UNUSED`].
     fn offer_one(&self, server: &Peer) -> io::Result<()> {
         let mut channel = self
             .dial(server, &server.links, CONNECT)

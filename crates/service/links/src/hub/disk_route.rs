@@ -18,21 +18,22 @@ use crate::remote::Route;
 use crate::stream::Handshaken;
 use crate::wire::{DiskFacts, Ticket};
 
-/// How long a link may take to accept a connection for a disk. It is tried again soon.
+/// The timeout for reconnecting a disk over one link. It is short, because a failed attempt is soon repeated.
 const CONNECT_DISK: Duration = Duration::from_millis(400);
 /// How long a lender may take to open a disk.
 const OPENING: Duration = Duration::from_secs(5);
 /// The most by which one takeover raises the epoch.
 const EPOCH_STEP_MAX: u64 = 1 << 20;
 
-/// The way to one disk of another computer.
+/// Opens the connections to one disk of another computer.
 pub(super) struct DiskRoute {
     pub(super) links: Arc<Links>,
     pub(super) address: Address,
 }
 
 impl DiskRoute {
-    /// The link `silent` is used only if no other one answers. The outer error is the link's, the inner one the lender's.
+    /// Connects to the lender and opens the disk. The link `silent` is used only if no other link answers. The outer error is a
+    /// network error, and the inner error is the lender's refusal.
     pub(super) fn open(
         &self,
         reopen: Option<Ballot>,
@@ -56,12 +57,13 @@ impl DiskRoute {
         };
         let links = self.links.in_order(&peer.links, &peer.fingerprint);
         let others = Vec::from_iter(links.iter().copied().filter(|link| Some(*link) != silent));
-        // A server start is not enough, because the silent link may have the faster handshake.
+        // Trying the silent link last is not enough, because it may still finish its handshake first. So it is left out of the
+        // first attempt.
         let dialled = match others.len() < links.len() {
             true => dial(&others).or_else(|_| dial(&links)),
             false => dial(&links),
         };
-        // A computer that was away gets its preferred link again.
+        // If no link answers, the computer is probably down. Forget its stalls, so that its preferred link is tried first again.
         let channel = dialled.inspect_err(|_| self.links.stalled.forget(&peer.fingerprint))?;
         let path = self.address.path.clone();
         self.greet(channel, &Hello::Disk { path, reopen })
@@ -136,7 +138,7 @@ impl Route for DiskRoute {
     }
 
     fn saw_epoch(&self, epoch: u64) {
-        // A computer that reports a huge epoch must not use up all epochs.
+        // Limit the step, so that a computer that reports a huge epoch cannot use up all epochs.
         let own = self
             .links
             .started

@@ -1,4 +1,5 @@
-//! Finds the links that carry a handshake, but no data. A stall alone does not prove that, because the other end may be busy.
+//! Finds links that drop large packets, so that a handshake passes but data does not. A stall alone does not prove that, because
+//! the other end may be busy.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -7,13 +8,14 @@ use super::{CONNECT, Links};
 use crate::channel::{Channel, Hello};
 use crate::roster::Peer;
 
-/// Fills a jumbo frame.
+/// Enough padding to fill a jumbo frame.
 const LARGE_BYTES: usize = 9216;
-/// How often in a row a link must lose a large request and carry a small one.
+/// How many times in a row a link must lose a large request and deliver a small one before it is reported.
 const LOSSES: u32 = 3;
 
 impl Links {
-    /// The links of `peer` that drop large packets, among those that were named or have stalled. Each costs about 10 s.
+    /// Returns the links of `peer` that drop large packets. Only links that the operator has named, or that have stalled, are
+    /// tested. Each bad link takes about 10 s to confirm.
     pub fn dropping_large_packets(&self, peer: &Peer) -> Vec<SocketAddr> {
         let mut links = peer.links.clone();
         links.retain(|link| peer.links_are_named || self.stalled.has(&peer.fingerprint, link));
@@ -21,7 +23,7 @@ impl Links {
         links
     }
 
-    /// Whether a request with this much padding is answered on that very link; `None` without a connection.
+    /// Whether a request with `bytes` of padding is answered on `link`. `None` if no connection could be made.
     pub(crate) fn carries(&self, peer: &Peer, link: SocketAddr, bytes: usize) -> Option<bool> {
         let (identity, hello) = (&self.started.get()?.identity, Hello::Roster(self.roster()?));
         let mut channel = Channel::dial(

@@ -1,4 +1,4 @@
-//! How a connection of another server gets to one of this computer's disks.
+//! Attaches a connection from another server to one of this computer's disks.
 
 use std::io;
 use std::sync::Arc;
@@ -15,11 +15,11 @@ use crate::serve::serve;
 use crate::stream::Handshaken;
 use crate::wire::DiskFacts;
 
-/// A disk, and the right with which a connection to it begins. A lane also has a permit.
+/// A disk, and the right to write that a new connection to it starts with. A lane also has a permit from the lane budget.
 type Opened = ((Arc<Disk>, Writer), Option<Permit>);
 
 impl Links {
-    /// Answers the first line of `who`, and moves the connection to a reactor.
+    /// Answers the request of the server `who` for a disk. If the disk was opened, moves the connection to a reactor.
     pub(super) fn lend(
         &self,
         mut channel: Channel,

@@ -1,8 +1,8 @@
-//! `STATE/new-addresses.json`: where computers answer that have left the links in the roster.
+//! `STATE/new-addresses.json`: the new addresses of computers that no longer answer at their links in the roster.
 //!
-//! Only a serving server changes the roster, and no server serves while the computers cannot find each other. So each computer
-//! keeps these addresses itself, until the roster has new links for that computer. A wrong address does no harm, because the
-//! certificate of the other end is checked.
+//! Only the active server changes the roster, and no server is active while the computers cannot find each other. So each
+//! computer stores these addresses itself, until the roster has new links for the computer that moved. A wrong address does no
+//! harm, because the certificate of the other end is checked.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ const FILE: StateFile<Vec<Move>> =
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Move {
     fingerprint: Fingerprint,
-    /// The links that the roster had.
+    /// The computer's links in the roster at the time of the move.
     from: Vec<SocketAddr>,
     to: Vec<SocketAddr>,
 }
@@ -33,7 +33,7 @@ struct Move {
 pub(super) struct Moved {
     state: PathBuf,
     moves: RwLock<Vec<Move>>,
-    /// Held while the file is written. A connection does not wait for that.
+    /// Held while the file is written. It is a separate lock, so that new connections can read `moves` meanwhile.
     writing: Mutex<()>,
 }
 
@@ -54,7 +54,7 @@ impl Moved {
         links.iter().chain(new).copied().collect()
     }
 
-    /// Forgets the addresses of the computers that have other links in `roster`, or have left it.
+    /// Forgets the new addresses of each computer whose links in `roster` have changed, or that is no longer in `roster`.
     pub(super) fn follow(&self, roster: &Roster) {
         let is_needed = |it: &Move| {
             roster
@@ -82,7 +82,7 @@ impl Links {
     /// Looks for `peer` at the addresses `to` from now on, also after a restart.
     ///
     /// # Errors
-    /// The computer answers at none of them. Nothing has changed then.
+    /// `peer` answers at none of the addresses. Nothing is changed then.
     pub fn note_move(&self, peer: &Peer, to: Vec<SocketAddr>) -> Result<(), Failure> {
         Channel::dial(
             &self.started()?.identity,

@@ -1,7 +1,8 @@
 //! The order in which the links of another computer are tried.
 //!
-//! A link that drops large packets still completes the handshake, so it would win every time. The connection of a disk
-//! notices the stall first, if it uses that link. Otherwise a standby's request times out.
+//! A link that drops large packets still completes the handshake, so it would be chosen every time. Links that have stalled are
+//! therefore tried last. If a disk connection uses the link, that connection notices the stall first. Otherwise the stall shows
+//! when a standby's request times out.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,7 +19,7 @@ const REMEMBERED: usize = 32;
 pub(super) struct Stalled(Mutex<BTreeMap<Fingerprint, Vec<SocketAddr>>>);
 
 impl Stalled {
-    /// `link` was silent while the computer answered on another one.
+    /// Records that `link` has stalled, so that it is tried last.
     pub(super) fn note(&self, computer: &Fingerprint, link: SocketAddr) {
         let mut all = self.0.lock();
         let stalled = all.entry(computer.clone()).or_default();
@@ -35,7 +36,7 @@ impl Stalled {
             .is_some_and(|it| it.contains(link))
     }
 
-    /// Returns to the operator's order.
+    /// Forgets the stalls of `computer`, so that its links are tried in the operator's order again.
     pub(super) fn forget(&self, computer: &Fingerprint) {
         self.0.lock().remove(computer);
     }

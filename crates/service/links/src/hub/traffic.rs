@@ -1,4 +1,4 @@
-//! Which links the connections of disks use, and how those are doing.
+//! Which links the disk connections use, and the packet loss and latency of those links.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,20 +11,20 @@ use super::Links;
 use crate::remote::Remote;
 use crate::roster::Peer;
 
-/// The connections to the disks of other computers, by the names of those.
+/// The connections to the disks of other computers, and their statistics, by computer name.
 #[derive(Default)]
 pub(super) struct Traffic {
     disks: Mutex<Vec<(String, Weak<Remote>)>>,
-    /// They outlast the connections.
+    /// The statistics of each link of each computer. They are kept after a connection has ended.
     meters: Mutex<BTreeMap<(String, SocketAddr), Meter>>,
 }
 
-/// How one link of a computer is doing.
+/// The use and the quality of one link of a computer.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LinkUse {
-    /// The connection of some disk uses it.
+    /// Whether any disk connection uses the link.
     pub is_in_use: bool,
-    /// What the connections over it have seen lately.
+    /// The recent packet loss and latency of the connections over the link.
     pub quality: Quality,
 }
 
@@ -65,16 +65,16 @@ impl Traffic {
 }
 
 impl Links {
-    /// How the connections to a computer are doing. A link that they have left for another one does not count.
+    /// The worst quality among the links that the disk connections to `computer` use. If they use none, all measured links count.
     pub fn quality(&self, computer: &str) -> Quality {
         let used = self.traffic.links_in_use(computer);
         self.traffic
             .quality(computer, |link| used.is_empty() || used.contains(link))
     }
 
-    /// How one of the links of a computer is doing.
+    /// The use and the quality of one link of `peer`.
     pub fn link_use(&self, peer: &Peer, link: &SocketAddr) -> LinkUse {
-        // A connection that a witness has opened comes from another port.
+        // A connection that a witness has opened comes from another port than its link, so it is matched by IP address.
         let is_it =
             |it: &SocketAddr| it == link || it.ip() == link.ip() && !peer.links.contains(it);
         LinkUse {

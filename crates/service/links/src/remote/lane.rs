@@ -1,7 +1,7 @@
-//! Lanes: further connections of a disk that was taken, one for each reactor that keeps it busy.
+//! Lanes: additional connections to a remote disk that this server has taken, one for each reactor that sends it many requests.
 //!
 //! A request on a lane stays on its thread. A lane writes with the token of the main connection's take, so the next take or fence
-//! shuts out all of them at once. A lane never connects again and repeats nothing. The [session](super::session) does that.
+//! blocks all lanes at once. A lane never reconnects or resends a request. The [session](super::session) does that.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -21,11 +21,11 @@ use crate::lane_budget::Permit;
 use crate::stream::Handshaken;
 use crate::wire::Kind;
 
-/// Between two calls of [`Slot::review`].
+/// The interval between two calls of [`Slot::review`].
 pub(super) const REVIEW_EVERY: Duration = Duration::from_millis(250);
-/// A reactor gets a lane after so many requests between two reviews.
+/// A reactor counts as busy, and gets a lane, if it makes this many requests between two reviews.
 const BUSY_REQUESTS: u32 = 8;
-/// A lane is closed after this long without that many.
+/// A lane is closed when its reactor has not been busy for this long.
 const CLOSE_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -34,11 +34,11 @@ struct Lane {
     has_failed: AtomicBool,
 }
 
-/// What one reactor has of a disk. A request joins a lane only under the lock of its slot.
+/// One reactor's lane to a disk, if it has one, and its request count. A request is queued on a lane only under the slot's lock.
 #[derive(Default)]
 pub(super) struct Slot {
     lane: Option<(Arc<Lane>, JoinHandle<()>)>,
-    /// Since the last review.
+    /// The number of requests since the last review.
     requests: u32,
     quiet: Duration,
 }
@@ -48,7 +48,7 @@ impl Slot {
         self.requests = self.requests.saturating_add(1);
     }
 
-    /// That of its lane.
+    /// The queue of the slot's lane, if there is a lane.
     pub(super) fn queue(&self) -> Option<&Mutex<Queue>> {
         self.lane.as_ref().map(|(lane, _)| &lane.queue)
     }
@@ -73,7 +73,7 @@ impl Slot {
         is_busy && self.lane.is_none()
     }
 
-    /// Starts its lane. It must have none.
+    /// Starts a lane on `reactor`. The slot must not have a lane yet.
     pub(super) fn open(&mut self, reactor: &Handle, socket: Handshaken, permit: Permit) {
         let lane = Arc::new(Lane::default());
         let its_own = Arc::clone(&lane);
@@ -86,7 +86,7 @@ impl Slot {
         self.lane = Some((lane, task));
     }
 
-    /// Closes its lane, and returns the requests that have no answer. They may still land until the disk is taken again.
+    /// Closes the lane, and returns its unanswered requests. These may still reach the disk until the disk is taken again.
     pub(super) fn close(&mut self) -> Vec<Request> {
         let Some((lane, task)) = self.lane.take() else {
             return Vec::new();

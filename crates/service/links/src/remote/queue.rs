@@ -18,7 +18,7 @@ const PING_EVERY: Duration = Duration::from_millis(200);
 
 pub(super) struct Request {
     pub(super) frame: Frame,
-    /// `None` for the take that shuts out earlier connections.
+    /// Where the answer goes. `None` for the take that the session sends by itself to block its earlier connections.
     pub(super) asked: Option<Asked<io::Result<Frame>>>,
 }
 
@@ -33,10 +33,10 @@ impl Request {
 #[derive(Default)]
 pub(super) struct Queue {
     waiting: VecDeque<Request>,
-    /// Requests that have no answer yet, in the order of their numbers, and their weight.
+    /// Requests that were sent and have no answer yet, in the order of their numbers. `sent_bytes` is the sum of their weights.
     sent: VecDeque<Request>,
     sent_bytes: u64,
-    /// A take has no answer yet. Nothing follows it until it has.
+    /// A take has no answer yet. No other request is sent until the answer arrives.
     is_taking: bool,
     is_ping_due: bool,
     sender: Option<Waker>,
@@ -48,7 +48,7 @@ impl Queue {
         self.wake();
     }
 
-    /// Puts `requests` before all that wait.
+    /// Puts `requests` at the front of the queue, in their order.
     pub(super) fn push_first(&mut self, requests: impl DoubleEndedIterator<Item = Request>) {
         requests.rev().for_each(|it| self.waiting.push_front(it));
         self.wake();
@@ -69,14 +69,14 @@ impl Queue {
         std::mem::take(&mut self.waiting)
     }
 
-    /// Removes the requests that were sent, and returns those that somebody has asked for. Their connection is of no more use.
+    /// Removes the requests that were sent, and returns those that have a caller. Their connection must not be used any more.
     pub(super) fn take_sent(&mut self) -> Vec<Request> {
         (self.sent_bytes, self.is_taking) = (0, false);
         let sent = std::mem::take(&mut self.sent).into_iter();
         sent.filter(|it| it.asked.is_some()).collect()
     }
 
-    /// Removes the request that `answer` belongs to. `None` for a notice of a later version.
+    /// Removes and returns the request that `answer` belongs to. `None` for an unsolicited frame that only a later version knows.
     pub(super) fn take_answered(&mut self, answer: &Frame) -> io::Result<Option<Request>> {
         let place = self.sent.binary_search_by_key(&answer.id, |it| it.frame.id);
         let Some(request) = place.ok().and_then(|it| self.sent.remove(it)) else {
@@ -93,7 +93,7 @@ impl Queue {
         Ok(Some(request))
     }
 
-    /// Fills `frames` with as many requests as the window allows. A take is the last of them.
+    /// Fills `frames` with as many requests as the window allows. It stops after a take.
     fn poll_frames(&mut self, frames: &mut Vec<Frame>, context: &Context<'_>) -> Poll<()> {
         if std::mem::take(&mut self.is_ping_due) {
             frames.push(Frame::new(Kind::Ping, 0, 0));
@@ -112,7 +112,7 @@ impl Queue {
         if !frames.is_empty() {
             return Poll::Ready(());
         }
-        // It is always the same task.
+        // Only one task sends, so a waker that is already stored is still the right one.
         self.sender.get_or_insert_with(|| context.waker().clone());
         Poll::Pending
     }
@@ -141,6 +141,6 @@ pub(super) async fn send(
             frames.clear();
         }
     };
-    // In this order, so that a ping that is due is seen in the same poll.
+    // `pings` is polled first, so that `requests` sends a due ping in the same poll.
     or(pings, requests).await
 }

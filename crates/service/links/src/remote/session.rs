@@ -1,4 +1,4 @@
-//! The task of a disk in another computer. It has the main connection, and connects again when the link fails:
+//! The task that runs a remote disk. It owns the main connection, and reconnects when the link fails:
 //!
 //! | the lender is silent for | what happens |
 //! | --- | --- |
@@ -7,9 +7,10 @@
 //!
 //! A disk that was taken is also disconnected if the lender has opened it again: writes that were not flushed may be lost.
 //!
-//! It also opens and closes the [lanes](super::lane). Invariants:
+//! The task also opens and closes the [lanes](super::lane). Invariants:
 //! - All lanes are closed before a take is sent. So no caller sees a write refused because of its own server's take.
-//! - A request of a closed lane is repeated only after a take has succeeded. So its first copy has landed or never will.
+//! - A request of a closed lane is sent again only after a take has succeeded. By then the first attempt has either reached the
+//!   disk, or never will.
 
 use std::cell::Cell;
 use std::io;
@@ -30,7 +31,8 @@ use crate::fence::Ballot;
 use crate::stream::{Handshaken, Stream};
 use crate::wire::{Frame, Kind, Ticket};
 
-/// So many new connections in a row may bring no answer. A link with a wrong MTU passes the handshake, but no data.
+/// The disk is disconnected after this many connections in a row on which no request was answered. A link with a wrong MTU passes
+/// the handshake, but no data.
 const FRUITLESS_MAX: u32 = 3;
 /// After a lane has failed or was refused, none is opened for this long.
 const LANE_PAUSE: Duration = Duration::from_secs(10);
@@ -43,15 +45,15 @@ pub(crate) struct Session {
     route: Arc<dyn Route>,
     computer: String,
     opening: Cell<Uuid>,
-    /// For new lanes. `None` during a take, and if the lender is too old for lanes.
+    /// The ticket with which new lanes are opened. `None` during a take, and if the lender is too old for lanes.
     ticket: Cell<Option<Ticket>>,
     /// What is left of [`LANE_PAUSE`].
     lane_pause: Cell<Duration>,
-    /// Requests of closed lanes wait for a take.
+    /// Whether unanswered requests of closed lanes are queued behind a take.
     has_recalled: Cell<bool>,
     silence: Cell<Duration>,
     is_broken: Cell<bool>,
-    /// New connections since a request was last answered, while requests were waiting.
+    /// How many connections in a row were replaced with requests unanswered. Any answer to a caller resets it.
     fruitless: Cell<u32>,
 }
 
@@ -146,7 +148,8 @@ impl Session {
         unanswered
     }
 
-    /// Puts `unanswered` and the requests of all lanes back, behind a take with `ballot` that shuts their connections out.
+    /// Puts `unanswered` and the requests of all lanes back at the front of the main queue. With a `ballot`, a take is queued
+    /// before them, which blocks the writes of the old connections.
     fn repeat(&self, ballot: Option<Ballot>, unanswered: Vec<Request>) {
         let retake = ballot.map(|ballot| Request {
             frame: Frame::new(Kind::Take, ballot.epoch, ballot.key),
@@ -159,8 +162,8 @@ impl Session {
         self.remote.main.lock().push_first(again);
     }
 
-    /// Prepares for a new connection, which may not write without a take. Returns whether the old one has left requests
-    /// unanswered.
+    /// Queues the unanswered requests again for a new connection, behind the take that the connection needs in order to write.
+    /// Returns whether the old connection has left requests unanswered.
     fn start_over(&self) -> bool {
         let unanswered = self.remote.main.lock().take_sent();
         let has_some = !unanswered.is_empty();
@@ -171,7 +174,7 @@ impl Session {
     }
 
     async fn send(&self, stream: &Stream) -> io::Result<End> {
-        // The queue sends nothing more until that take has its answer.
+        // Close the lanes before a take is sent. Their requests wait in the main queue until the take is answered.
         let before_take = || self.repeat(None, Vec::new());
         match queue::send(&self.remote.main, stream, before_take).await? {}
     }
@@ -210,7 +213,8 @@ impl Session {
         Ok(end)
     }
 
-    /// A take that fails ends the disk if requests were to be repeated behind it.
+    /// Handles the answer to a take. A failed take makes the disk unusable if the session sent it by itself, or if requests of
+    /// closed lanes are waiting behind it.
     fn take_ended(&self, take: &Request, result: &io::Result<Frame>) -> Option<End> {
         let is_needed = self.has_recalled.take() || take.asked.is_none();
         match result {
@@ -229,13 +233,13 @@ impl Session {
         }
     }
 
-    /// Gives each busy reactor a lane on `link`. It never ends.
+    /// Opens a lane on `link` for each busy reactor. It never returns.
     async fn open_lanes(&self, link: SocketAddr) -> Result<Handshaken, End> {
         loop {
             reactor::sleep(REVIEW_EVERY).await;
             self.lane_pause
                 .update(|left| left.saturating_sub(REVIEW_EVERY));
-            // This reactor has the main connection.
+            // The current reactor needs no lane, because it has the main connection.
             for (reactor, slot) in self.remote.slots.iter().filter(|it| !it.0.is_current()) {
                 let is_wanted = slot.lock().review() && self.lane_pause.get().is_zero();
                 let Some(ticket) = self
@@ -258,7 +262,8 @@ impl Session {
         }
     }
 
-    /// Reports what TCP has had to send again. It never ends.
+    /// Reports the connection's retransmissions and round-trip time periodically. It returns only if the socket cannot be
+    /// queried.
     async fn measure(&self, stream: &Stream, link: SocketAddr) -> Result<Handshaken, End> {
         let (mut before, mut reported) = (reactor::TcpInfo::default(), 0);
         loop {
@@ -266,7 +271,7 @@ impl Session {
             let now = stream
                 .info()
                 .map_err(|error| self.gone(&format!("has a broken connection: {error}")))?;
-            // A packet counts one sample later. By then the other end has said if it had that packet already.
+            // A retransmission is counted one sample later. By then the other end has reported whether it was needless.
             let lost = before.resent.saturating_sub(now.resent_needlessly);
             let sample = Sample {
                 sent: now.sent.wrapping_sub(before.sent).into(),
@@ -290,7 +295,7 @@ impl Session {
     async fn watch(&self) -> Result<Handshaken, End> {
         loop {
             reactor::sleep(TICK).await;
-            // By ticks and not by the clock: a pause of this computer says nothing about the other one.
+            // Count ticks instead of reading the clock, so that a pause of this computer does not count as the lender's silence.
             self.silence.update(|silence| silence + TICK);
             self.remote
                 .is_reconnecting
@@ -316,10 +321,10 @@ impl Session {
         }
     }
 
-    /// Gives a new connection once the old one, on `link`, is in doubt, or should move to another link.
+    /// Returns a new connection once the current one, on `link`, is broken or silent, or was asked to move to another link.
     async fn redial(&self, link: SocketAddr) -> Result<Handshaken, End> {
         loop {
-            // The lender may be restarting after a switch, and the guests wait for that.
+            // Retry sooner after a break: the lender may be restarting after a switchover, and guests are waiting for it.
             reactor::sleep(if self.is_broken.get() { TICK / 5 } else { TICK }).await;
             let is_moving = self.remote.wants_other_link.swap(false, SeqCst);
             if !self.is_in_doubt() && !is_moving {
@@ -341,7 +346,7 @@ impl Session {
                     self.opening.set(facts.opening);
                     return Ok(socket);
                 }
-                // The process that had the disk open has ended.
+                // Nothing listens at the links any more, so the process that had the disk open has ended.
                 Err(error)
                     if error.kind() == io::ErrorKind::ConnectionRefused
                         && self.is_broken.get()

@@ -20,9 +20,9 @@ struct State {
 struct Connection {
     client: Arc<TcpStream>,
     server: Arc<TcpStream>,
-    /// `Some` while nothing is passed on.
+    /// The bytes that are held back. `None` while the connection passes data on.
     held: Option<Vec<u8>>,
-    /// What the client has sent since [`Cable::busy`].
+    /// The number of bytes that the client has sent since the last call of [`Cable::busy`].
     sent_bytes: usize,
 }
 
@@ -31,7 +31,7 @@ pub(super) struct Cable {
     state: Arc<Mutex<State>>,
 }
 
-/// All tests together may have only 1,024 open files.
+/// Closes the sockets early, because all tests together may have only 1,024 open files.
 impl Drop for Cable {
     fn drop(&mut self) {
         self.state.lock().connections.clear();
@@ -59,7 +59,7 @@ impl Cable {
                 let (client, server) = (Arc::new(client), Arc::new(server));
                 let (from, to) = (Arc::clone(&server), Arc::clone(&client));
                 std::thread::spawn(move || {
-                    // Either end may go first.
+                    // Errors are ignored, because either end may close first.
                     let _ = std::io::copy(&mut &*from, &mut &*to);
                     let _ = to.shutdown(Shutdown::Both);
                 });
@@ -127,7 +127,7 @@ impl Cable {
         self.state.lock().is_cut = false;
     }
 
-    /// Delivers what was held back, and says how many bytes that is.
+    /// Delivers the bytes that were held back, and returns their number.
     pub(super) fn release(&self) -> usize {
         let deliver = |connection: &Arc<Mutex<Connection>>| {
             let mut connection = connection.lock();

@@ -9,7 +9,7 @@ use super::*;
 
 const REACTORS: usize = 3;
 
-/// Each reactor of a writes to its own block of a disk of b.
+/// A setup in which each reactor of server a writes to its own block of a disk of server b.
 struct Spread {
     disk: Disk,
     path: PathBuf,
@@ -43,7 +43,7 @@ impl Spread {
         &self.computers[1].cables[0]
     }
 
-    /// Writes 1 until the writes of each reactor travel on a connection of their own.
+    /// Writes blocks filled with 1 until each reactor's writes travel on a connection of their own.
     fn write_until_spread(&mut self) {
         let deadline = Instant::now() + Duration::from_secs(120);
         self.connections.clear();
@@ -56,7 +56,7 @@ impl Spread {
         }
     }
 
-    /// Returns when each reactor has made `count` requests.
+    /// Starts `count` writes of `byte` on each reactor. Returns once all are queued.
     fn begin_writes(&self, byte: u8, count: usize) -> Vec<JoinHandle<io::Result<()>>> {
         let begin = |reactor: &reactor::Handle| {
             let (disk, at) = (Arc::clone(&self.disk.0), (reactor.id() * BLOCK) as u64);
@@ -81,7 +81,7 @@ impl Spread {
             .for_each(|it| self.cable().hold(*it));
     }
 
-    /// Delivers what was held back, and returns the blocks once the lender has dealt with all of it.
+    /// Delivers what was held back, and returns the first byte of each reactor's block once the lender has handled all of it.
     fn blocks_in_the_end(&self) -> [u8; REACTORS] {
         self.disk.0.close();
         self.cable().release();
@@ -105,7 +105,8 @@ fn succeed(writes: Vec<JoinHandle<io::Result<()>>>) {
         .for_each(|it| it.wait().unwrap().unwrap());
 }
 
-/// Holds a write in each lane. After `fault` they must complete, and their first copies must never land.
+/// Holds a write back in each lane. After `fault` the writes must be sent again and complete, and the held originals must never
+/// land.
 fn check_repetition(fault: impl FnOnce(&Spread)) {
     let spread = Spread::new();
     spread.hold_lanes();

@@ -5,7 +5,8 @@ use futures_lite::future::poll_once;
 
 use super::*;
 
-/// Polls `operation` only when all its requests have their answers. The disk's connection is on the same reactor.
+/// Counts the round trips of `operation`, by polling it only when all its requests are answered. The disk's connection must be on
+/// the same reactor.
 async fn counted<T>(disk: &LentDisk, operation: impl Future<Output = io::Result<T>>) -> (T, u32) {
     let (mut operation, mut round_trips) = (std::pin::pin!(operation), 0);
     loop {

@@ -61,7 +61,7 @@ fn each_change_by_either_server_ends_what_was_vouched_for_its_bytes() {
     );
     b.links.begin_term(2).unwrap();
     local.take().unwrap();
-    // The active server has the checksums of its own writes in its table.
+    // The lender does not remember local writes, because the active server has their checksums in its own table.
     for first in [0, 8] {
         assert_eq!(
             change(&local, first),

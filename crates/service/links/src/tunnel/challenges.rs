@@ -5,7 +5,8 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use event_listener::Event;
 
-/// The challenges to one standby, numbered from 1. Each is met by the answer to a ping that was sent after it.
+/// Requests to prove that one standby is alive, numbered from 1. The standby *meets* a challenge by answering a ping that was
+/// sent after the challenge was made.
 #[derive(Debug, Default)]
 pub struct Challenges {
     latest: AtomicU64,

@@ -1,4 +1,4 @@
-//! For how long the active server accepts the bytes of a tunnel. It reads no clock.
+//! Computes until when the active server accepts the bytes of a tunnel. This module reads no clock.
 //!
 //! The time counts from the moment when a ping was *sent*. A standby that was frozen can therefore not extend it with a late
 //! answer.
@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// A tunnel ends this long after the last ping that the standby has answered. Guests must need longer to give a path up.
+/// A tunnel ends this long after the last answered ping was sent. A guest's timeout for giving up a path must be longer.
 pub const EXPIRY: Duration = Duration::from_secs(2);
 
 /// The time between two pings.
@@ -16,7 +16,7 @@ pub(super) const PING_EVERY: Duration = Duration::from_millis(500);
 struct Ping {
     number: u64,
     sent: Duration,
-    /// The latest challenge before it was sent.
+    /// The number of the latest challenge at the time when the ping was sent.
     challenge: u64,
 }
 
@@ -37,7 +37,7 @@ impl Expiry {
         }
     }
 
-    /// From this time on, the tunnel has expired. That is final.
+    /// The time at which the tunnel expires. An expired tunnel never recovers.
     pub(super) fn deadline(&self) -> Duration {
         self.deadline
     }
@@ -53,7 +53,8 @@ impl Expiry {
         self.last_number
     }
 
-    /// Takes an answer, and returns the latest challenge that it meets. `None` if it is too late, or not the one that is due.
+    /// Handles the answer to ping `number`, and returns the latest challenge that it meets. `None` if the tunnel has expired, or
+    /// if that is not the oldest unanswered ping.
     pub(super) fn pong(&mut self, now: Duration, number: u64) -> Option<u64> {
         let is_due = now < self.deadline && self.unanswered.front()?.number == number;
         let ping = is_due.then(|| self.unanswered.pop_front())??;

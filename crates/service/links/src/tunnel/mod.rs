@@ -39,12 +39,12 @@ const FRAME_BYTES: usize = 128 << 10;
 /// A standby ends a tunnel that has had no ping for this long. The active server has let it expire by then.
 const PATIENCE: Duration = EXPIRY.saturating_add(Duration::from_millis(250));
 
-/// How long an end that has closed waits for the other one.
+/// After closing the tunnel, how long an end waits for the other end to close it too.
 const CLOSING: Duration = Duration::from_secs(5);
 
 enum TunnelRole {
     Active(Expiry),
-    /// With the time of the last ping.
+    /// Holds the time at which the last ping arrived.
     Standby(Duration),
 }
 
@@ -53,14 +53,14 @@ struct State {
     received: VecDeque<Bytes>,
     /// The bytes that the other end may still send.
     room_bytes: usize,
-    /// The bytes that were passed on, and whose room the other end does not know of yet.
+    /// The bytes that were passed on, but not yet returned to the other end as credit.
     freed_bytes: usize,
     /// The bytes that this end may still send.
     credit_bytes: usize,
     unsent: Vec<Frame>,
-    /// The standby's first frame has arrived.
+    /// Whether the first frame of the other end has arrived. The active server sends no ping before that.
     has_begun: bool,
-    /// When this end has closed.
+    /// The time at which this end closed the tunnel.
     closed: Option<Duration>,
     is_closed_there: bool,
     /// The active server closes the tunnel because it is stopping.
@@ -89,7 +89,8 @@ impl State {
         )
     }
 
-    /// It reads the clock itself, because the timer of a process that was stopped may run after the guest's bytes are taken.
+    /// Fails if the tunnel has failed or expired. It reads the clock itself: after the process was suspended, the guest's bytes
+    /// could otherwise be accepted before the expiry timer runs.
     fn check(&self) -> io::Result<()> {
         match &self.failure {
             Some((kind, why)) => Err(io::Error::new(*kind, why.clone())),
@@ -113,7 +114,7 @@ struct Shared {
 pub struct Tunnel(Rc<Shared>);
 
 impl Tunnel {
-    /// The end of the active server.
+    /// Starts the active server's end of a tunnel.
     pub fn of_active(opened: Opened) -> io::Result<Self> {
         Ok(Self::start(
             opened.0.into_stream()?,
@@ -121,7 +122,7 @@ impl Tunnel {
         ))
     }
 
-    /// The end of the standby.
+    /// Starts the standby's end of a tunnel.
     pub fn of_standby(opened: Opened) -> io::Result<Self> {
         let stream = opened.0.into_stream()?;
         // If this process dies, the kernel must not send the guest's writes again later.
@@ -159,19 +160,20 @@ impl Tunnel {
         Self(shared)
     }
 
-    /// With these, other threads ask whether the standby is still there.
+    /// The handle with which other threads check that the standby is still alive.
     pub fn challenges(&self) -> &Arc<Challenges> {
         &self.0.challenges
     }
 
-    /// Waits for at most `limit_bytes` of the other end. They are empty if that end has closed. It is safe to drop.
+    /// Receives at most `limit_bytes` from the other end. The result is empty if that end has closed. Cancelling it loses no
+    /// data.
     pub async fn receive(&self, limit_bytes: usize) -> io::Result<Bytes> {
         self.0
             .until(|state| self.0.take(state, limit_bytes).transpose())
             .await
     }
 
-    /// The same, into the spare capacity of `buf`. It takes all that has arrived and fits.
+    /// Like [`Tunnel::receive`], but into the spare capacity of `buf`. It takes all that has arrived and fits.
     pub async fn receive_into(&self, buf: &mut BytesMut, limit_bytes: usize) -> io::Result<usize> {
         let (before, most) = (buf.len(), limit_bytes.min(buf.capacity() - buf.len()));
         let mut next = Some(self.receive(most).await?);
@@ -216,7 +218,7 @@ impl Tunnel {
         }
     }
 
-    /// Lets [`Tunnel::close`] tell the standby that the active server is stopping.
+    /// Makes [`Tunnel::close`] tell the standby that the active server is stopping.
     pub fn announce_stop(&self) {
         self.0.state.borrow_mut().is_stopping = true;
     }
@@ -245,7 +247,7 @@ impl Shared {
             let found = look(&mut self.state.borrow_mut());
             match found {
                 Some(found) => return found,
-                // Only this thread changes the state, so nothing happens between the look and the wait.
+                // Only this thread changes the state, so no notification is missed between the check and the wait.
                 None => self.arrived.listen().await,
             }
         }
@@ -258,9 +260,10 @@ impl Shared {
         state.unsent.push(frame);
     }
 
-    /// `None` if nothing has arrived.
+    /// Removes at most `limit_bytes` of received data. `None` if nothing has arrived; empty if the other end has closed.
     fn take(&self, state: &mut State, limit_bytes: usize) -> io::Result<Option<Bytes>> {
-        // A standby still passes on the last responses. The active server takes nothing from a tunnel that has failed.
+        // After the active server has closed, a standby still passes the last responses to the guest. In all other cases, a
+        // tunnel that has failed returns no data.
         if !(state.is_closed_there && matches!(state.role, TunnelRole::Standby(_))) {
             state.check()?;
         }
@@ -346,7 +349,8 @@ impl Shared {
             }
             (Kind::Ping, TunnelRole::Standby(pinged)) => {
                 *pinged = now;
-                // Once the guest has closed its connection, it may repeat its commands on another path.
+                // After the guest has closed its connection, it may repeat its commands on another path. So the standby stops
+                // answering pings, which would keep the tunnel alive.
                 if state.closed.is_none() {
                     self.queue(state, Frame::new(Kind::Pong, frame.a, 0));
                 }

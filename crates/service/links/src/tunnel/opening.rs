@@ -9,17 +9,17 @@ use crate::channel::{Channel, unreachable};
 use crate::origin::Opening;
 use crate::stream::Handshaken;
 
-/// Takes the guests that standbys forward.
+/// Accepts the guest connections that standbys forward.
 pub trait Entrance: Send + Sync + 'static {
-    /// Answers an opening, with [`Opened::accept`] or with a failure. It may block.
+    /// Answers a standby's request for a tunnel, with [`Opened::accept`] or with a failure. It may block.
     fn enter(&self, channel: Channel, opening: Opening) -> io::Result<()>;
 }
 
-/// A tunnel that both servers have agreed on, on its way to a reactor.
+/// A tunnel that both servers have agreed on, and that is not registered with a reactor yet.
 pub struct Opened(pub(super) Handshaken);
 
 impl Opened {
-    /// The standby's end. It sends `opening` to `server`, and waits for the answer.
+    /// Opens a tunnel from the standby's side: sends `opening` to `server`, and waits for the answer.
     pub fn ask(
         mut channel: Channel,
         server: &str,
@@ -31,7 +31,8 @@ impl Opened {
             .map_err(|error| unreachable(server, &error))
     }
 
-    /// The active server's end. It sends no frame before the standby has sent one, so none arrives together with this answer.
+    /// Accepts a tunnel on the active server. That server sends no frame before the standby has sent one, so no frame arrives
+    /// together with this answer.
     pub fn accept(mut channel: Channel) -> io::Result<Self> {
         channel.send(&Ok::<(), Failure>(()))?;
         Handshaken::new(channel, true).map(Self)
