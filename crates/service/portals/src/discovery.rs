@@ -7,12 +7,12 @@ use links::tunnel::Protocol;
 
 use crate::Service;
 
-/// How an initiator has come.
+/// How an initiator has connected.
 #[derive(Clone, Copy)]
 pub(crate) struct Arrival<'a> {
-    /// Its portal is an address of the pool.
+    /// Whether the portal that it used is a pool address.
     pub(crate) is_of_pool: bool,
-    /// The standby that forwards it.
+    /// The standby that forwards its connection, if any.
     pub(crate) via: Option<&'a str>,
     /// The address that it has connected to.
     pub(crate) local: IpAddr,
@@ -23,7 +23,7 @@ struct Candidate<'a> {
     address: SocketAddr,
     number: u16,
     advertised: Option<&'a str>,
-    /// `None` for the active server.
+    /// The standby that has the portal. `None` for the active server.
     server: Option<&'a str>,
     hosts: &'a [IpAddr],
     is_of_pool: bool,
@@ -42,7 +42,7 @@ fn nearest(hosts: &[IpAddr], near: IpAddr) -> Option<IpAddr> {
     measured.min().map(|(_, host)| host)
 }
 
-/// `HOST:PORT` of each portal that is of use to the initiator, with its number.
+/// Returns `HOST:PORT` and the number of each portal that the initiator can use.
 fn listed(all: &[Candidate<'_>], arrival: Arrival<'_>) -> Vec<(String, u16)> {
     let local = arrival.local.to_canonical();
     let address_of = |portal: &Candidate<'_>| {
@@ -55,7 +55,8 @@ fn listed(all: &[Candidate<'_>], arrival: Arrival<'_>) -> Vec<(String, u16)> {
             };
             address.set_ip(host.filter(|host| host.is_ipv4() == address.is_ipv4())?);
         } else if address.ip().is_loopback() && !is_entered && !portal.is_of_pool {
-            // The loopback address of another computer is out of reach.
+            // Another server's loopback address is reported only if the initiator itself uses loopback, and the server that it
+            // connected to has no portal at the same address.
             let is_here_too = all
                 .iter()
                 .any(|other| other.server == arrival.via && other.address == address);
@@ -63,7 +64,7 @@ fn listed(all: &[Candidate<'_>], arrival: Arrival<'_>) -> Vec<(String, u16)> {
         }
         Some(address.to_string())
     };
-    // An initiator that has come by an address of the pool needs no path to each server.
+    // An initiator that has connected to a pool address gets only pool addresses. It needs no path to each server.
     let offered = all
         .iter()
         .filter(|portal| portal.is_of_pool || !arrival.is_of_pool);
@@ -82,7 +83,8 @@ fn listed(all: &[Candidate<'_>], arrival: Arrival<'_>) -> Vec<(String, u16)> {
 
 impl<D: BlockDevice> Service<D> {
     /// `HOST:PORT` of the portals that discovery reports, each with its target port or NVMe port identifier. A portal that
-    /// listens on all addresses is reported with the one by which the initiator has come, or with the nearest one of its server.
+    /// listens on all addresses is reported with the address that the initiator connected to. If that portal is on another
+    /// server, that server's nearest address is used.
     pub(crate) fn discoverable(
         &self,
         protocol: Protocol,
@@ -123,7 +125,7 @@ impl<D: BlockDevice> Service<D> {
         listed(&Vec::from_iter(own.chain(others)), arrival)
     }
 
-    /// What `--advertise` gives for a portal of this server.
+    /// The address that `--advertise` sets for a portal of this server.
     pub fn advertised_for(&self, portal: SocketAddr, is_first: bool) -> Option<&str> {
         self.advertised
             .iter()
@@ -136,7 +138,7 @@ impl<D: BlockDevice> Service<D> {
 mod tests {
     use super::*;
 
-    /// Both servers have the portal `address`. The initiator has come by `local`.
+    /// Runs discovery with two servers that both have the portal `address`. The initiator has connected to `local`.
     fn discovered(address: &str, via: Option<&str>, local: &str) -> Vec<String> {
         let hosts = |last: u8| {
             [

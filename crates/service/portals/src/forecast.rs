@@ -1,4 +1,4 @@
-//! Whether the present sessions could log in again, here or at another server, now or after a change.
+//! Predicts whether the current sessions could log in again, at another server or after a change of the login settings.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::nvme_portal::{NO_ACCOUNT, check_keep_alive};
 use crate::tenants::{Tenants, hosts_of};
 use crate::{Presented, Service, SessionInfo, Tenant};
 
-/// What decides the logins at a server.
+/// The settings that decide which logins a server accepts.
 #[derive(Clone, Debug)]
 pub struct LoginRules {
     /// The provider's CHAP accounts; `None` lets every initiator in.
@@ -22,7 +22,7 @@ pub struct LoginRules {
     pub no_chap_from: Vec<IpNet>,
     /// `--nvme-keep-alive-max`.
     pub keep_alive_max_ms: u32,
-    /// A tenant that differs from the one in force, with its name.
+    /// The name and the proposed settings of a tenant. They replace that tenant's current settings in the prediction.
     pub changed_tenant: Option<(String, Tenant)>,
 }
 
@@ -76,7 +76,7 @@ impl<D: BlockDevice> Service<D> {
     }
 }
 
-/// Whether an NVMe host that has authenticated as `proved` could do so as `required`.
+/// Checks whether an NVMe host that authenticated with the account `proved` would also pass with the account `required`.
 fn check_secrets(
     session: &SessionInfo,
     proved: Option<&Account>,

@@ -15,7 +15,7 @@ use crate::{NvmePortal, PortalInfo, Service, iscsi_portal, nvme_portal};
 pub struct ForwardedPortal {
     /// The name of the standby.
     pub server: String,
-    /// What the portal speaks.
+    /// The portal's protocol.
     pub protocol: Protocol,
     /// The address that it is bound to.
     pub address: SocketAddr,

@@ -1,4 +1,5 @@
-//! The portals of a standby. It passes the bytes of each connection through a tunnel, and looks at none but the first.
+//! The portals of a standby. The standby passes each connection through a tunnel to the active server, and inspects only its
+//! first bytes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,14 +27,14 @@ const FIRST_BYTES: Duration = Duration::from_secs(15);
 /// Tunnels that fail for this long are reported. A restart of the active server is shorter.
 const FAILING: Duration = Duration::from_secs(5);
 
-/// They are forgotten when no guest has tried for this long.
+/// Tunnel failures are forgotten when no guest has tried to connect for this long.
 const FORGOTTEN: Duration = Duration::from_secs(30);
 
-/// New connections wait for at most this long after the active server has said that it is stopping. Its mark says so only when it
-/// has closed the pool. Linux logs in again at once, and would wait 2 s if that login failed.
+/// How long new connections are held back, at most, after the active server has announced that it is stopping. Its serving mark
+/// shows the stop only after it has closed the pool. Linux logs in again at once, and would wait 2 s if that login failed.
 const STOPPING: Duration = Duration::from_secs(10);
 
-/// Room for one reception.
+/// The size of the buffer for one read from a guest's socket.
 const RECEIVE_BYTES: usize = 128 << 10;
 
 /// Opens a tunnel to the active server. It may block.
@@ -50,7 +51,7 @@ pub enum Course {
     Refuse,
 }
 
-/// The sockets of a standby that has taken over, by the address that it was asked to listen at.
+/// The listening sockets that a standby hands on when it takes over, by protocol and configured address.
 pub type Listeners = BTreeMap<(Protocol, SocketAddr), std::net::TcpListener>;
 
 struct Shared {
@@ -58,7 +59,7 @@ struct Shared {
     control: Handle,
     reactors: Reactors,
     course: Mutex<Course>,
-    /// New connections wait until then, or until another server is active.
+    /// Set when the active server is stopping. New connections wait until this time, or until another server is active.
     held_until: Mutex<Option<Instant>>,
     changed: Event,
     pending: Arc<PendingLogins>,
@@ -68,7 +69,7 @@ struct Shared {
     failing: Mutex<Option<Failing>>,
 }
 
-/// The tunnels that could not be opened since the last one that could.
+/// The current series of failures to open a tunnel. A success ends the series.
 struct Failing {
     first: Instant,
     last: Instant,
@@ -92,7 +93,7 @@ pub struct Forwarder {
 }
 
 impl Forwarder {
-    /// For the standby with this name. It accepts on `control`, and spreads the connections over `reactors`.
+    /// Creates the forwarder of the standby `server`. It accepts on `control`, and spreads the connections over `reactors`.
     pub fn new(server: &str, control: Handle, reactors: Reactors) -> Self {
         let open_files_max = open_files::raise();
         let shared = Arc::new(Shared {
@@ -104,7 +105,7 @@ impl Forwarder {
             changed: Event::new(),
             pending: PendingLogins::new(open_files_max),
             connections: Arc::new(()),
-            // Each has two sockets.
+            // Each forwarded connection needs two sockets.
             connections_max: open_files::for_sessions(open_files_max / 2),
             failing: Mutex::default(),
         });
@@ -158,7 +159,7 @@ impl Forwarder {
         self.portals.get(&(protocol, wanted))?.0.local_addr().ok()
     }
 
-    /// Decides about the connections that come from now on.
+    /// Sets what happens to new connections from now on.
     pub fn set_course(&self, course: Course) {
         let mut current = self.shared.course.lock();
         if std::mem::discriminant(&*current) != std::mem::discriminant(&course) {
@@ -168,13 +169,13 @@ impl Forwarder {
         *current = course;
     }
 
-    /// New connections no longer wait for a server that has said that it is stopping.
+    /// Stops holding back new connections because of the active server's announced stop.
     pub fn forget_stop(&self) {
         *self.shared.held_until.lock() = None;
         self.shared.changed.notify(usize::MAX);
     }
 
-    /// Why guests have been turned away for some time.
+    /// The latest error, if attempts to open a tunnel have been failing for at least 5 s.
     pub fn failure(&self) -> Option<String> {
         let failing = self.shared.failing.lock();
         let lasting = failing
@@ -280,7 +281,7 @@ impl Shared {
             displaced,
         )
         .await;
-        // A server that looks for the active one must not be sent there, or this standby could be forwarding to itself.
+        // Do not forward another server's query for the active server. Otherwise this standby could end up forwarding to itself.
         if received? == 0 || is_server(&first) {
             return Ok(());
         }
@@ -307,14 +308,14 @@ impl Shared {
         let tunnel = Tunnel::of_standby(opened.map_err(io::Error::other)?)?;
         let passed = future::or(to_active(&guest, &tunnel, first), to_guest(&tunnel, &guest)).await;
         if passed.is_err() {
-            // Before the guest learns of the end, and repeats its commands.
+            // Reset the tunnel before the guest sees its connection close, because the guest then repeats its commands.
             tunnel.reset();
         }
         if tunnel.has_announced_stop() {
             *self.held_until.lock() = Some(Instant::now() + STOPPING);
             self.changed.notify(usize::MAX);
-            // The guest reconnects at once, so the accepts must be cancelled first. A task that waits for a timer continues
-            // in the reactor's next turn, when the kernel has those cancellations.
+            // The guest reconnects at once, so the pending accepts must be cancelled before its connection is closed. The short
+            // sleep ends in the control reactor's next turn. By then the kernel has received the cancellations.
             let next_turn = || reactor::sleep(Duration::from_millis(1));
             let _ = self.control.spawn(next_turn).await;
         }
@@ -324,11 +325,12 @@ impl Shared {
     }
 }
 
-/// It returns only with an error. After the guest's last byte, the responses may still be on their way.
+/// Copies the guest's bytes into the tunnel. It returns only with an error: after the guest's last byte, responses may still be
+/// on their way.
 async fn to_active(guest: &TcpStream, tunnel: &Tunnel, mut buf: BytesMut) -> io::Result<()> {
     while !buf.is_empty() {
         if tunnel.send(buf.split().freeze()).await.is_err() {
-            // The other direction finds out why.
+            // `to_guest` gets the tunnel's error too, and reports it.
             break;
         }
         if buf.capacity() < RECEIVE_BYTES / 4 {

@@ -8,13 +8,14 @@ use block::BlockDevice;
 use crate::Service;
 use crate::registry::Entry;
 
-/// How long an initiator that is still there needs at most to answer a ping.
+/// The longest time that a live initiator needs to answer a ping.
 const ANSWER: Duration = Duration::from_secs(5);
 
-/// How long [`Service::unanswered`] waits. A session that was heard this long before needs no ping.
+/// How long [`Service::unanswered`] waits for answers. It does not ping a session that has sent data within this time.
 const PROMPT_ANSWER: Duration = Duration::from_secs(1);
 
-/// Without pings, the silence of a session proves nothing. An NVMe association ends by itself when its Keep Alive is overdue.
+/// Whether an iSCSI session's answer to a ping is overdue. If pings are turned off, silence proves nothing. NVMe associations
+/// never count, because they end by themselves when their Keep Alive is overdue.
 fn is_silent(entry: &Entry, ping_interval: Option<Duration>) -> bool {
     let is_overdue = |interval| entry.heard.lock().elapsed() > interval + ANSWER;
     entry.info.nvme.is_none() && ping_interval.is_some_and(is_overdue)
@@ -44,7 +45,7 @@ impl<D: BlockDevice> Service<D> {
         alive.iter().map(|it| it.info.id).collect()
     }
 
-    /// Whether one of these iSCSI sessions answers a ping. Without pings, nothing is known. It blocks for a second at most.
+    /// Whether one of these iSCSI sessions answers a ping. False if pings are turned off. It blocks for a second at most.
     pub fn answers_on_any(&self, sessions: &BTreeSet<u64>) -> bool {
         let has_pings = self.config.lock().ping_interval.is_some();
         has_pings && self.unanswered(sessions) != *sessions

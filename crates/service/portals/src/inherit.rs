@@ -1,8 +1,8 @@
 //! Which target port a session is registered under.
 //!
-//! Each server's portals have numbers of their own. But a guest may have registered while all servers had the same numbers, and
-//! it may follow a failover with one session, through an address that other software moves. Such a session continues the nexus of
-//! the portal that has the same position on another server.
+//! Each server's portals have their own target port numbers. But a guest may have registered while all servers had the same
+//! numbers. A guest may also have a single session, to an address that other software moves at a failover. Such a session
+//! inherits the target port, and so the nexus, of the portal that has the same position on another server.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -14,8 +14,8 @@ pub(crate) fn correspond(one: u16, other: u16) -> bool {
     one % TARGET_PORTS_PER_SERVER == other % TARGET_PORTS_PER_SERVER
 }
 
-/// The target port of the session that a login at the portal `own` and the address `local` replaces. The same initiator port has
-/// `sessions` with these target ports and addresses.
+/// Returns the target port of the session that a new login replaces, if any. The login came to the address `local`, at the portal
+/// with the target port `own`. `sessions` has the target port and local address of each session of the same initiator port.
 pub(crate) fn replaced(own: u16, local: SocketAddr, sessions: &[(u16, SocketAddr)]) -> Option<u16> {
     // A session stays listed for a moment after another path has taken its nexus back.
     let has_moved = |port: u16| {
@@ -29,7 +29,8 @@ pub(crate) fn replaced(own: u16, local: SocketAddr, sessions: &[(u16, SocketAddr
     found.map(|(port, _)| *port)
 }
 
-/// The target port of a login that replaces none. The initiator port is `registered` through these ports.
+/// Chooses the target port for a login that replaces no session. `registered` has the target ports through which the initiator
+/// port is registered. If `own` is not among them, the login inherits a corresponding port that none of `sessions` uses.
 pub(crate) fn target_port(
     own: u16,
     sessions: &[(u16, SocketAddr)],

@@ -11,7 +11,7 @@ use links::tunnel::{Challenges, Opened, Origin, Tunnel};
 use reactor::{Accepted, TcpStream};
 use volume_manager::Lease;
 
-/// A new connection, on its way to a reactor.
+/// A new connection that is not registered with a reactor yet.
 pub(crate) enum Incoming {
     Direct(Accepted),
     Forwarded(Box<(Opened, Origin)>),
@@ -27,7 +27,7 @@ pub(crate) struct LeasedStream {
     lease: Arc<Lease>,
     /// A flush has begun, and has not succeeded yet.
     is_flushing: Cell<bool>,
-    /// An empty list, whose memory each flush uses again.
+    /// An empty list, kept so that each flush can reuse its allocation.
     chunks: Cell<Vec<Bytes>>,
 }
 
@@ -40,7 +40,7 @@ impl Incoming {
         }
     }
 
-    /// Makes it a stream of this thread's reactor.
+    /// Registers the connection with this thread's reactor.
     pub(crate) fn into_stream(self, lease: Arc<Lease>) -> io::Result<LeasedStream> {
         let transport = match self {
             Self::Direct(accepted) => {
@@ -97,7 +97,7 @@ impl LeasedStream {
         self.is_flushing.get()
     }
 
-    /// Returns the emptied list.
+    /// Sends `chunks` without checking the lease. Returns the emptied list for reuse.
     async fn send_now(&self, mut chunks: Vec<Bytes>) -> (io::Result<()>, Vec<Bytes>) {
         match &self.transport {
             Transport::Direct(stream) => stream.send_vectored(chunks).await,
@@ -134,7 +134,8 @@ impl LeasedStream {
         }
     }
 
-    /// Tells a standby that forwards this connection why it ends, so that the guest's next login waits for the next server.
+    /// Tells the forwarding standby, if any, that this server is stopping. The standby then holds the guest's next login back for
+    /// the next active server.
     pub(crate) fn announce_stop(&self) {
         if let Transport::Forwarded(tunnel, _) = &self.transport {
             tunnel.announce_stop();
@@ -157,7 +158,7 @@ impl LeasedStream {
         }
     }
 
-    /// The name of the standby that forwards it, and what tells whether that standby is still there.
+    /// For a forwarded connection: the name of the standby, and the handle for checking that the standby is still alive.
     pub(crate) fn standby(&self) -> Option<(&str, &Arc<Challenges>)> {
         match &self.transport {
             Transport::Direct(_) => None,

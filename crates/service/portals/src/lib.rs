@@ -1,8 +1,8 @@
 //! The portals: the daemon's connections between the protocols ([`iscsi`], [`nvme`]), the target ([`logical_unit`]) and the
 //! reactors ([`::reactor`]).
 //!
-//! A connection lives on one reactor. Its commands run to their end even when the connection is gone; only then is the nexus
-//! detached. Both protocols share the list of sessions, the places for connections that have not logged in, and the lease.
+//! A connection runs on one reactor. Its commands run to completion even if the connection closes; only then is the nexus
+//! detached. Both protocols share the list of sessions, the limit on connections that have not logged in, and the lease.
 //!
 //! A standby runs only the [`forwarder`]. Its guests reach the active server through tunnels, and are served like all others.
 //!
@@ -64,15 +64,15 @@ pub use tenants::Tenant;
 use volume_manager::Lease;
 pub use withheld::Withheld;
 
-/// The most sessions there may be; connections that have not logged in have places of their own.
+/// The maximum number of sessions. Connections that have not logged in have a separate limit.
 pub const MAX_SESSIONS: usize = 4096;
 
 /// How long accepting pauses when the kernel has no file descriptors or memory left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// How long sessions that are dropped at the end of the service may take to end their commands.
+/// How long a shutdown waits for the commands of the sessions that it has dropped.
 const DROP_PATIENCE: Duration = Duration::from_secs(10);
 
-/// An address that initiators connect to: one target port of its own portal group.
+/// An iSCSI portal: an address that initiators connect to. Each portal is one target port, in its own portal group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PortalInfo {
     /// The bound address, with its real port.
@@ -81,7 +81,7 @@ pub struct PortalInfo {
     pub target_port: u16,
 }
 
-/// Who wants to know of sessions: the event log.
+/// Receives the events of sessions, for the event log.
 pub trait SessionObserver: Send + Sync + 'static {
     /// A session has reached the full feature phase.
     fn session_started(&self, session: &SessionInfo);
@@ -89,16 +89,16 @@ pub trait SessionObserver: Send + Sync + 'static {
     fn session_ended(&self, session: &SessionInfo, reason: &str);
     /// An initiator asked for something that it has no grant for.
     fn not_granted(&self, session: &SessionInfo, withheld: &Withheld);
-    /// Somebody was turned away.
+    /// A login was refused.
     fn login_refused(&self, refused: &RefusedLogin<'_>);
 }
 
-/// Somebody who was turned away.
+/// A refused login.
 #[derive(Clone, Copy, Debug)]
 pub struct RefusedLogin<'a> {
-    /// Who it says it is, if it came so far.
+    /// The name that the initiator claims, if the login got that far.
     pub initiator: Option<&'a str>,
-    /// The target that it asked for, if it came so far.
+    /// The target that the initiator asked for, if the login got that far.
     pub target: Option<&'a str>,
     /// The tenant that has that target.
     pub tenant: Option<&'a str>,
@@ -106,32 +106,33 @@ pub struct RefusedLogin<'a> {
     pub peer: SocketAddr,
     /// The portal's address.
     pub portal: SocketAddr,
-    /// Why.
+    /// Why the login was refused.
     pub reason: &'a str,
 }
 
 /// Answers the requests of other servers, which arrive at the portals. The protocol is in `cluster::responder`.
 pub trait ServerRequests: Send + Sync + 'static {
-    /// The state of a new connection.
+    /// Creates the handler for one new connection.
     fn accept(self: Arc<Self>) -> ServerConnection;
     /// Takes the socket of a standby that has sent [`api::peer_line::TUNNEL_OPENING`]. It must not block.
     fn accept_tunnel(self: Arc<Self>, socket: std::net::TcpStream);
 }
 
-/// Takes the bytes that another server has sent, and returns bytes for it. After `Break`, the connection is closed. It may block.
+/// Handles one connection of another server: takes the received bytes, and returns the bytes to send. After `Break`, the
+/// connection is closed. It may block.
 pub type ServerConnection = Box<dyn FnMut(&[u8]) -> ControlFlow<Vec<u8>, Vec<u8>> + Send>;
 
-/// Why a daemon without a pool admits no guest. It may be a reinstalled server whose guests still have a path to it, and they
-/// would take a missing LUN for a permanent loss.
+/// The reason for refusing guests while the daemon has no pool. The daemon may be a reinstalled server to which guests still have
+/// a path. If they could log in, they would treat their missing LUNs as permanently lost.
 const WITHOUT_POOL: &str = "this server has no pool yet";
 
-/// What the portals serve.
+/// The settings from which a [`Service`] is created.
 pub struct ServiceConfig<D: BlockDevice> {
-    /// The one target.
+    /// The daemon's SCSI target.
     pub target: Arc<Target<D>>,
     /// This computer's portals, in the order of the command line.
     pub portals: Vec<PortalInfo>,
-    /// What discovery reports in the place of some of them.
+    /// The addresses that discovery reports instead of the portals' own (`--advertise`).
     pub advertised: Vec<Advertised>,
     /// CHAP; `None` lets every initiator in.
     pub chap: Option<Accounts>,
@@ -143,11 +144,11 @@ pub struct ServiceConfig<D: BlockDevice> {
     pub ping_timeout: Duration,
     /// How many files and connections the process may have open.
     pub open_files_max: u64,
-    /// The most sessions that these leave room for; at most [`MAX_SESSIONS`].
+    /// The most sessions that fit within `open_files_max`; at most [`MAX_SESSIONS`].
     pub sessions_max: usize,
     /// The event log.
     pub observer: Arc<dyn SessionObserver>,
-    /// How long initiators may be answered.
+    /// The server's lease. Responses are sent only while it is valid.
     pub lease: Arc<Lease>,
     /// Whether the daemon has a pool.
     pub has_pool: Box<dyn Fn() -> bool + Send + Sync>,
@@ -158,9 +159,9 @@ pub struct ServiceConfig<D: BlockDevice> {
 /// The iSCSI and NVMe service of a daemon.
 pub struct Service<D: BlockDevice> {
     target: Arc<Target<D>>,
-    /// By relative target port: the portals, with the protocol settings for connections that come.
+    /// The iSCSI portals by relative target port, each with the protocol settings for new connections.
     portals: Mutex<BTreeMap<u16, (PortalInfo, Arc<Config>)>>,
-    /// Those whose addresses go with the pool, by relative target port.
+    /// The relative target ports of the portals that are pool addresses.
     of_pool: Mutex<BTreeSet<u16>>,
     /// The addresses of the command line, in its order.
     given: Vec<SocketAddr>,
@@ -187,7 +188,7 @@ pub struct Service<D: BlockDevice> {
 }
 
 impl<D: BlockDevice> Service<D> {
-    /// A service that nobody is connected to yet.
+    /// Creates the service. It has no connections yet.
     pub fn new(config: ServiceConfig<D>) -> Arc<Self> {
         let subsystem = nvme_portal::Subsystem::new(&config.target, config.nvme);
         subsystem.set_accounts(config.chap.as_ref());
@@ -228,7 +229,7 @@ impl<D: BlockDevice> Service<D> {
         service
     }
 
-    /// All portals, by relative target port. Among themselves, those of the command line keep its order.
+    /// All iSCSI portals, sorted by relative target port, except that the portals from the command line keep their given order.
     pub fn portals(&self) -> Vec<PortalInfo> {
         let mut all: Vec<PortalInfo> = self.portals.lock().values().map(|it| it.0).collect();
         let position = |portal: &PortalInfo| self.given.iter().position(|it| *it == portal.address);
@@ -245,7 +246,7 @@ impl<D: BlockDevice> Service<D> {
         all
     }
 
-    /// The values of `--advertise` that are meant for none of the portals.
+    /// The values of `--advertise` that match no portal.
     pub fn advertised_in_vain(&self) -> Vec<String> {
         let portals = self.portals();
         let is_used = |advertised: &Advertised| {
@@ -260,7 +261,7 @@ impl<D: BlockDevice> Service<D> {
         unused.map(ToString::to_string).collect()
     }
 
-    /// Has one more portal, or another one of its number; its connections come through [`Service::run_portal`].
+    /// Adds an iSCSI portal, or replaces the portal with the same target port. [`Service::run_portal`] accepts its connections.
     pub fn open_portal(&self, portal: PortalInfo) {
         let config = Config {
             target_portal_group_tag: portal.target_port,
@@ -284,17 +285,18 @@ impl<D: BlockDevice> Service<D> {
             .set_ports(own.keys().copied().collect(), forwarded);
     }
 
-    /// The address of a portal goes with the pool from one computer to another.
+    /// Marks a portal as a pool address, which moves to whichever server is active.
     pub fn give_to_pool(&self, target_port: u16) {
         self.of_pool.lock().insert(target_port);
     }
 
-    /// Whether the address of a portal goes with the pool.
+    /// Whether a portal is a pool address.
     fn is_of_pool(&self, target_port: u16) -> bool {
         self.of_pool.lock().contains(&target_port)
     }
 
-    /// The addresses that a client should store, for iSCSI and for NVMe: those of the pool if it has any, as they are advertised.
+    /// The addresses that a client should store, for iSCSI and for NVMe. For each protocol, these are the pool addresses if there
+    /// are any, and otherwise this server's portals. `--advertise` is applied to them.
     pub fn lasting_addresses(&self) -> (Vec<String>, Vec<String>) {
         let lasting = |all: Vec<(SocketAddr, bool, bool)>| -> Vec<String> {
             let has_pool = all.iter().any(|(_, of_pool, _)| *of_pool);
@@ -320,7 +322,7 @@ impl<D: BlockDevice> Service<D> {
         (lasting(iscsi.collect()), lasting(nvme.collect()))
     }
 
-    /// Has a portal no more: nobody is accepted there, and who is logged in there is asked to go.
+    /// Removes an iSCSI portal: stops accepting connections there, and drops its sessions.
     pub fn close_portal(&self, target_port: u16) {
         let closed = self
             .portals
@@ -337,13 +339,13 @@ impl<D: BlockDevice> Service<D> {
         }
     }
 
-    /// Says who answers other servers. The first one stays.
+    /// Sets the handler for the requests of other servers. Later calls have no effect.
     pub fn answer_servers(&self, door: Arc<dyn ServerRequests>) {
         let _ = self.servers.set(door);
     }
 
-    /// Accepts connections on `listener`, of this portal, and spreads them over `reactors`, until the portal is closed or
-    /// [`shutdown`](Self::shutdown). Runs on the reactor that bound the listener.
+    /// Accepts the connections of `portal` on `listener`, and spreads them over `reactors`. Returns when the portal is closed, or
+    /// at [`shutdown`](Self::shutdown). It must run on the reactor that bound the listener.
     pub async fn run_portal(
         self: Arc<Self>,
         listener: TcpListener,
@@ -361,7 +363,7 @@ impl<D: BlockDevice> Service<D> {
         }
     }
 
-    /// The next connection of a portal, with its place among those that have not logged in; `None` when the portal is closed.
+    /// Accepts the next connection of a portal, and gives it a place among the pending logins. `None` when the portal is closed.
     async fn accept(
         &self,
         listener: &TcpListener,
@@ -392,7 +394,7 @@ impl<D: BlockDevice> Service<D> {
         }
     }
 
-    /// Lets in by these accounts from now on, or without CHAP. Who is in stays.
+    /// Sets the CHAP accounts for new logins; `None` turns CHAP off. Existing sessions are not affected.
     pub fn set_chap(&self, chap: Option<Accounts>) {
         self.subsystem.set_accounts(chap.as_ref());
         let chap = chap.map(|accounts| accounts.iscsi);
@@ -471,8 +473,11 @@ impl<D: BlockDevice> Service<D> {
         }
     }
 
-    /// Why the tenant that a login was judged by may have no such session now. A change of the tenants comes before the look at
-    /// the sessions. So that look sees a new session, or that session sees the change.
+    /// Returns why a session of `tenant` is no longer allowed, if the tenant was suspended or deleted. `judged` has the tenants
+    /// against which the login was checked.
+    ///
+    /// [`Service::set_tenants`] stores the new tenants before it lists the sessions. So either it sees a new session, or that
+    /// session's login sees the change here.
     fn shut_out(
         &self,
         judged: &tenants::Tenants,
@@ -481,7 +486,7 @@ impl<D: BlockDevice> Service<D> {
     ) -> Option<String> {
         let (name, all) = (tenant?, self.tenants());
         match judged.by_name.get(name).zip(all.by_name.get(name)) {
-            // A discovery may be for several tenants.
+            // A suspension does not end a discovery session, which may cover several tenants.
             Some((judged, now)) if judged.id == now.id => {
                 (now.is_suspended && !is_discovery).then(|| "the tenant is suspended".to_owned())
             }
@@ -530,38 +535,38 @@ impl<D: BlockDevice> Service<D> {
         self.stopping.load(Ordering::SeqCst)
     }
 
-    /// The sessions there are, by identity.
+    /// All sessions, sorted by ID.
     pub fn sessions(&self) -> Vec<SessionInfo> {
         self.registry.sessions()
     }
 
-    /// Those that were recognized as QEMU's by their ISID and their pings.
+    /// The sessions that were recognized as QEMU's by their ISID and their pings.
     pub fn sessions_of_qemu(&self) -> Vec<SessionInfo> {
         self.registry.sessions_of_qemu()
     }
 
-    /// Refuses the logins of these initiators from now on, on every portal, with the reason that goes to the event log; ends
-    /// their sessions, and waits until their I/O has ended and they are gone. Returns how many there were. An initiator
-    /// of a tenant is named `TENANT/NAME` here.
+    /// Cuts initiators off. `refused` maps each initiator to a reason for the event log; a tenant's initiator is named
+    /// `TENANT/NAME`. Refuses their logins on every portal from now on, ends their sessions, and waits until their I/O has ended.
+    /// Returns the number of sessions that were ended.
     pub async fn cut(&self, refused: BTreeMap<String, String>) -> usize {
         let initiators: BTreeSet<String> = refused.keys().cloned().collect();
         self.target.refuse(refused);
         self.registry.cut(&initiators).await
     }
 
-    /// Asks for the end of a session; false when there is none of that identity. It ends when its commands have.
+    /// Asks a session to end, which it does when its commands have completed. Returns false if no session has this ID.
     pub fn drop_session(&self, id: u64) -> bool {
         self.registry.ask(id, Ask::Drop)
     }
 
-    /// Ends the service: no new sessions; asks every initiator to log out, and drops those that have not after
-    /// `grace`; with none, all at once, when their commands have ended. Returns when no session is left, or after
-    /// [`DROP_PATIENCE`] more.
+    /// Stops the service. Refuses new sessions, asks every initiator to log out, and drops the sessions that remain after
+    /// `grace`. If `grace` is zero, all sessions are ended at once. Returns when no session is left, or at the latest
+    /// [`DROP_PATIENCE`] after the grace period.
     pub async fn shutdown(&self, grace: Duration) {
         peers::wait_for_replies(self).await;
         self.stopping.store(true, Ordering::SeqCst);
         self.stop.notify(usize::MAX);
-        // Where another server goes on at once, initiators are told to come back at once.
+        // A grace period of zero means that another server takes over now, so initiators are told to reconnect at once.
         self.registry.ask_all(match grace.is_zero() {
             true => Ask::Stop,
             false => Ask::Logout {
@@ -574,8 +579,8 @@ impl<D: BlockDevice> Service<D> {
             self.registry.empty(),
         )
         .await;
-        // A login that was under way may still add a session: those that come are dropped as well. One with I/O that hangs
-        // is left: nobody is told that its commands are done.
+        // A login that was under way may still add a session, so keep dropping sessions. A session whose I/O hangs is left
+        // behind, and its commands are never reported as complete.
         let deadline = Instant::now() + DROP_PATIENCE;
         while !self.registry.is_empty() {
             if Instant::now() >= deadline {

@@ -1,11 +1,11 @@
 //! The memory budget that all sessions share.
 //!
-//! A guest may fill its queue with data that nobody has asked for, and both protocols fix that amount at login. Afterwards the
-//! target could hold the data back only by closing the queue or the socket, which would hold back a PREEMPT too. So the budget is
-//! divided at login. A session reserves room for full buffers while the budget lasts, and otherwise gets *small buffers*.
+//! A guest may fill its queue with unsolicited write data, and both protocols fix the allowed amount at login. Afterwards the
+//! target could hold the data back only by blocking the queue or the socket, which would hold back a PREEMPT too. So the budget
+//! is divided at login. A session reserves room for full buffers while the budget lasts, and otherwise gets *small buffers*.
 //!
-//! A session with small buffers has the same queue depth. It sends little data unasked, and fewer of its transfers run at once.
-//! No session ever waits for another, so a stalled guest stops nobody, and no command touches the budget.
+//! A session with small buffers has the same queue depth. It may send little unsolicited data, and fewer of its transfers run at
+//! once. No session ever waits for another, so a stalled guest blocks no other guest. Commands do not access the budget.
 
 use std::fs;
 use std::path::Path;
@@ -14,13 +14,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use rustix::process::{Resource, getrlimit};
 
-/// Full buffers of an iSCSI session: a window of unsolicited data, and as much for reads.
+/// The memory that an iSCSI session with full buffers reserves: one command window of unsolicited data, and as much for reads.
 pub(crate) const ISCSI_SESSION_BYTES: u64 = 64 << 20;
-/// The same for each I/O queue of an NVMe controller.
+/// The memory that an NVMe controller with full buffers reserves for each I/O queue.
 pub(crate) const NVME_QUEUE_BYTES: u64 = 32 << 20;
-/// With small buffers: how much data a command may have without waiting for its turn.
+/// With small buffers: the most data that a command may transfer without counting against [`SMALL_TRANSFERS_BYTES`].
 pub(crate) const SMALL_COMMAND_BYTES: usize = 8 << 10;
-/// With small buffers: the limit for all longer transfers of a connection.
+/// With small buffers: the limit for all larger transfers of one connection together.
 pub(crate) const SMALL_TRANSFERS_BYTES: usize = 2 << 20;
 
 /// What is left of the budget.
@@ -29,7 +29,7 @@ pub(crate) struct SessionMemory {
     has_warned: AtomicBool,
 }
 
-/// A session's room for full buffers, until this is dropped.
+/// A session's reservation of memory for full buffers. Dropping it returns the memory to the budget.
 pub(crate) struct FullBuffers {
     memory: Arc<SessionMemory>,
     bytes: u64,

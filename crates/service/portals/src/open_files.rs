@@ -1,14 +1,13 @@
-//! How many files and connections the process may have open. Shells give 1,024, which one computer that opens connections uses
-//! up.
+//! The process's limit of open files and connections. A shell's default is 1,024, which a single guest's connections can use up.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::MAX_SESSIONS;
 
-/// What is wanted; the packaged unit says the same.
+/// The limit to aim for. The packaged systemd unit sets the same value.
 const WANTED: u64 = 65_536;
 
-/// Raises the limit as far as it may be raised, and gives it.
+/// Raises the soft limit to 65,536, or to the hard limit if that is lower. Returns the limit in effect.
 pub fn raise() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     let now = limit.current.unwrap_or(u64::MAX);
@@ -31,7 +30,7 @@ pub fn raise() -> u64 {
 
 /// How many iSCSI sessions fit within `limit`, given the files that are open now.
 pub fn for_sessions(limit: u64) -> usize {
-    // Without /proc, the reserve has to cover them.
+    // Without /proc the open files cannot be counted, and the reserve has to cover them.
     let open = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
     let most = sessions_within(limit, open as u64);
     if most < MAX_SESSIONS {

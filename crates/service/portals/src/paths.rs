@@ -1,10 +1,11 @@
 //! Keeps a write that a standby still holds from landing after the guest has repeated it on another path.
 //!
 //! A tunnel expires before a guest gives up a silent path. But a guest whose connection is reset repeats its writes at once, and
-//! a write that has begun may be at a slow disk for any time. So the first write on another server's path challenges the standby.
-//! It waits until the standby answers, or until that connection has ended and its commands with it. No fence and no read waits.
+//! a write that has begun may stay at a slow disk for any time. So when a guest starts writing through another server, its first
+//! write challenges the standby of the old path. The write waits until that standby answers, or until the old connection and its
+//! commands have ended. Fences and reads never wait.
 //!
-//! An iSCSI guest can be pinged itself (`registry::turns`). Its writes wait here only for tunnels that have ended.
+//! An iSCSI guest can be pinged directly (`registry::turns`). Its writes wait here only for tunnels that have ended.
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering::SeqCst;
@@ -18,7 +19,7 @@ use links::tunnel::Challenges;
 use logical_unit::{NexusSession, Task};
 use parking_lot::Mutex;
 
-/// The number of the active server. Those of standbys follow it.
+/// The server number of the active server, for direct connections. Standbys are numbered from 1.
 const DIRECT: usize = 0;
 
 /// A tenant, and the name of an initiator.
@@ -34,9 +35,9 @@ struct Guest<D: BlockDevice> {
     forwarded: Mutex<Vec<Arc<Forwarded<D>>>>,
     /// The length of `forwarded`.
     count: AtomicUsize,
-    /// How many of them have ended, and may still have commands running.
+    /// How many connections in `forwarded` have ended. They may still have commands running.
     ended: AtomicUsize,
-    /// The server whose path has had the last write.
+    /// The number of the server through which the guest last wrote.
     last_server: AtomicUsize,
 }
 
@@ -55,7 +56,7 @@ pub(crate) struct Path<D: BlockDevice> {
     forwarded: Option<Arc<Forwarded<D>>>,
 }
 
-/// What a write has to wait for.
+/// The forwarded connections that a write must wait for, each with the number of its challenge.
 pub(crate) struct PathChange<D: BlockDevice> {
     guest: Arc<Guest<D>>,
     server: usize,
@@ -72,7 +73,7 @@ impl<D: BlockDevice> Default for Guests<D> {
 }
 
 impl<D: BlockDevice> Guests<D> {
-    /// Adds the connection of a session, which `standby` may forward.
+    /// Adds the connection of a session. `standby` is the standby that forwards it, if any.
     pub(crate) fn enter(
         &self,
         session: &Arc<NexusSession<D>>,
@@ -106,7 +107,7 @@ impl<D: BlockDevice> Guests<D> {
             guest.count.fetch_add(1, SeqCst);
             forwarded
         });
-        // The guest may have been writing through a standby, whose writes have not arrived yet.
+        // Make the next write challenge the standbys. The guest may have sent writes through a standby that have not arrived yet.
         guest.last_server.store(usize::MAX, SeqCst);
         Path { guest, forwarded }
     }
@@ -125,7 +126,7 @@ impl<D: BlockDevice> Guests<D> {
 }
 
 impl<D: BlockDevice> Path<D> {
-    /// What `task` of an NVMe host has to wait for; nothing, as a rule.
+    /// For an NVMe host: the connections that `task` must wait for. Usually `None`, because the host has not changed its path.
     pub(crate) fn change(&self, task: &Task<D>) -> Option<PathChange<D>> {
         let (guest, server) = (
             &self.guest,
@@ -153,7 +154,7 @@ impl<D: BlockDevice> Path<D> {
         })
     }
 
-    /// What `task` of an iSCSI guest has to wait for; nothing, as a rule.
+    /// For an iSCSI guest: the ended tunnels that `task` must wait for. Usually `None`.
     pub(crate) fn ended_tunnels(&self, task: &Task<D>) -> Option<PathChange<D>> {
         if self.guest.ended.load(SeqCst) == 0 || !task.may_write() {
             return None;
@@ -169,7 +170,7 @@ impl<D: BlockDevice> Path<D> {
         })
     }
 
-    /// The connection starts no more commands.
+    /// Records that the connection has ended, and starts no more commands.
     pub(crate) fn end(&self) {
         if let Some(forwarded) = &self.forwarded
             && !forwarded.has_ended.swap(true, SeqCst)

@@ -1,6 +1,6 @@
-//! Connections that have not logged in. They have places of their own, so that whoever opens connections and says nothing keeps
-//! nobody out who is or wants to be logged in; of one address only some may wait, and where there is no place left the oldest
-//! goes.
+//! Limits the connections that have not logged in. Each takes a *place*, and places are counted separately from sessions. So a
+//! client that opens connections and stays silent cannot lock others out. One address may use only a part of the places. When no
+//! place is left, the oldest connection is closed.
 //!
 //! An NVMe controller adds a place at its host's address for each I/O queue that it was granted and has not connected.
 
@@ -17,13 +17,14 @@ use parking_lot::Mutex;
 /// The most connections that wait for their login.
 const PLACES: usize = 1024;
 
-/// The most connections that wait in addition, as the queues of NVMe controllers.
+/// The most additional places for the expected I/O queues of NVMe controllers.
 const EXPECTED_MAX: usize = 4096;
 
-/// The part of the places that one address may have: many virtual machines may start behind one.
+/// One address may use the number of places divided by this. The share is large, because many virtual machines may start behind
+/// one address.
 const PART_OF_ONE_ADDRESS: usize = 4;
 
-/// Says that a connection must go.
+/// Tells a connection to close, because its place is needed.
 #[derive(Debug, Default)]
 struct Notice {
     given: AtomicBool,
@@ -39,16 +40,18 @@ struct Waiting {
 #[derive(Debug, Default)]
 struct Room {
     last: u64,
-    /// By age.
+    /// The connections that have a place, the oldest first.
     waiting: BTreeMap<u64, Waiting>,
-    /// The connections that have not logged in, with those that were told to go and are still open.
+    /// The number of open connections that have not logged in. It includes those that have lost their place, but are not closed
+    /// yet.
     open: usize,
     /// How many NVMe queues each address is expected to connect.
     expected: HashMap<IpAddr, usize>,
 }
 
 impl Room {
-    /// The waiting connections that nobody expects, by age. At most `expected_max` count as expected: the oldest of each address.
+    /// The waiting connections that are not expected NVMe queues, the oldest first. An address's oldest connections count as its
+    /// expected ones, up to `expected_max` for all addresses together.
     fn strangers(&self, mut expected_max: usize) -> Vec<(u64, IpAddr)> {
         let mut counted: HashMap<IpAddr, usize> = HashMap::new();
         let mut strangers = Vec::new();
@@ -96,7 +99,7 @@ impl Drop for Expected {
     }
 }
 
-/// Where connections wait.
+/// The connections that have not logged in, and their limits.
 #[derive(Debug)]
 pub(super) struct PendingLogins {
     places: usize,
@@ -115,7 +118,7 @@ pub(super) struct Place {
 }
 
 impl PendingLogins {
-    /// For a process that may have so many open files: most of them are for those who are logged in.
+    /// Derives the limits from the process's limit of open files, most of which is left to sessions.
     pub(super) fn new(open_files_max: u64) -> Arc<Self> {
         let part = usize::try_from(open_files_max / 4).unwrap_or(usize::MAX);
         Arc::new(Self {
@@ -126,7 +129,7 @@ impl PendingLogins {
         })
     }
 
-    /// Waits while connections that were told to go still use more than their share of file descriptors.
+    /// Waits while the connections that have lost their place, but are still open, push the total above the limit.
     pub(super) async fn within_share(&self) {
         loop {
             let closed = self.closed.listen();
@@ -149,8 +152,8 @@ impl PendingLogins {
         }
     }
 
-    /// Takes a place for a connection from this address. It is always had: where there is none, the oldest connection from there,
-    /// or of all, is told to go.
+    /// Takes a place for a connection from this address. It never fails. If the address has used up its share, its oldest
+    /// connection is told to close. If all places are taken, the oldest connection of any address is.
     pub(super) fn enter(self: &Arc<Self>, from: IpAddr) -> Place {
         let from = network(from);
         let notice = Arc::<Notice>::default();
@@ -188,7 +191,7 @@ impl Place {
         self.notice.given.load(SeqCst)
     }
 
-    /// Hears when that changes.
+    /// Returns a listener that is notified when the place is needed.
     pub(super) fn listen(&self) -> EventListener {
         self.notice.event.listen()
     }

@@ -17,7 +17,7 @@ impl PingRequest {
         self.made.notify(usize::MAX);
     }
 
-    /// Call it before [`PingRequest::take`].
+    /// Returns a listener for new requests. Call it before [`PingRequest::take`], so that no request is missed.
     pub(crate) fn listen(&self) -> EventListener {
         self.made.listen()
     }

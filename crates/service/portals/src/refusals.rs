@@ -1,4 +1,5 @@
-//! Initiators whose logins keep failing. Their names are only claimed, so the list is short and soon forgets.
+//! Initiators whose logins keep failing. Their names are not authenticated, so the list is limited in size and its entries
+//! expire.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -7,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::{RefusedLogin, SessionInfo};
 
-/// So many refusals in a row are no slip.
+/// An initiator is reported after this many refusals in a row.
 const REPEATED: u32 = 3;
 /// An initiator that has not tried for so long has given up, or was shut down.
 const REMEMBERED: Duration = Duration::from_secs(300);
@@ -39,7 +40,7 @@ impl FailingLogin {
     }
 }
 
-/// The latest is last.
+/// The initiators that were refused recently, the latest at the end.
 #[derive(Default)]
 pub(crate) struct Refusals(Mutex<Vec<FailingLogin>>);
 
@@ -69,7 +70,7 @@ impl Refusals {
         });
     }
 
-    /// The initiator has logged in.
+    /// Forgets the refusals of an initiator that has now logged in.
     pub(crate) fn forget(&self, session: &SessionInfo) {
         self.0.lock().retain(|it| !it.is_of(session));
     }

@@ -22,12 +22,12 @@ use reservation::Nexus;
 use super::MAX_SESSIONS;
 use crate::registry::challenge::Challenges;
 
-/// What a guest has shown at its login. It has secrets, which `Debug` leaves out.
+/// The parameters and credentials that a guest presented at its login. `Debug` leaves the secrets out.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Presented {
-    /// By an iSCSI initiator.
+    /// The login request of an iSCSI initiator.
     Iscsi(LoginRequest),
-    /// By an NVMe host.
+    /// The login of an NVMe host.
     Nvme {
         /// The account that it has authenticated with.
         account: Option<Account>,
@@ -39,7 +39,8 @@ pub enum Presented {
 /// What is known of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionInfo {
-    /// Identity. The provider's sessions are numbered in order. A tenant's have random numbers, which say nothing about others.
+    /// The session's ID. The provider's sessions are numbered in order. A tenant's sessions get random IDs, which reveal nothing
+    /// about other sessions.
     pub id: u64,
     /// iSCSI name of the initiator, or NQN of the host.
     pub initiator: String,
@@ -51,7 +52,8 @@ pub struct SessionInfo {
     pub tsih: u16,
     /// A discovery session.
     pub discovery: bool,
-    /// The relative target port identifier under which it registers. As a rule that is the one of its portal.
+    /// The relative target port identifier under which the session registers its keys. Usually it is that of the session's
+    /// portal.
     pub target_port: u16,
     /// The portal's address.
     pub portal: SocketAddr,
@@ -65,9 +67,9 @@ pub struct SessionInfo {
     pub auth: SessionAuth,
     /// When it logged in.
     pub since: Timestamp,
-    /// What an NVMe association has instead of an ISID. Its `target_port` is the identifier of its NVMe port.
+    /// The identifiers of an NVMe association, which has no ISID. `target_port` is then the identifier of the NVMe port.
     pub nvme: Option<NvmeSession>,
-    /// What it would show at another login; `None` for discovery.
+    /// What the guest presented at its login, to predict whether it could log in again. `None` for discovery.
     pub presented: Option<Arc<Presented>>,
 }
 
@@ -101,7 +103,7 @@ pub struct NvmeSession {
 /// One session; shared by the registry and its connection.
 pub(super) struct Entry {
     pub(super) info: SessionInfo,
-    /// Where its end is asked for.
+    /// Carries requests to end the session.
     pub(super) asked: Arc<Asked>,
     pub(super) challenges: Challenges,
     pub(super) turn: turns::Turn,
@@ -123,11 +125,11 @@ struct Sessions {
     of_tenants: std::collections::HashMap<String, usize>,
 }
 
-/// The numbers of tenants' sessions are from this to twice this.
+/// The IDs of tenants' sessions lie between this number and twice this number.
 const TENANT_IDS: u64 = 1_000_000_000;
 
 impl Sessions {
-    /// Counts one more connection of a tenant, unless it has `most`.
+    /// Counts one more connection for a tenant. Fails if the tenant already has `most`.
     fn add_for(&mut self, tenant: Option<&str>, most: usize) -> Result<(), String> {
         let Some(tenant) = tenant else { return Ok(()) };
         let count = self.of_tenants.entry(tenant.to_owned()).or_default();
@@ -152,7 +154,7 @@ pub(super) struct Registry {
     /// The most sessions there may be.
     most: usize,
     sessions: Mutex<Sessions>,
-    /// Called when a session has left.
+    /// Notified when a session is removed.
     left: Event,
 }
 
@@ -183,8 +185,8 @@ impl Registry {
         format!("there are already {} sessions{remedy}", self.most)
     }
 
-    /// Enters a session, which hears through `asked` that it is to end; identity and TSIH are filled in. Its tenant may have
-    /// `tenant_max` connections. The error says why there is no room.
+    /// Adds a session, and assigns its ID and TSIH. Requests to end the session arrive through `asked`. Its tenant may have at
+    /// most `tenant_max` connections. The error says why there is no room.
     pub(super) fn enter(
         &self,
         mut info: SessionInfo,
@@ -314,7 +316,8 @@ impl Registry {
         its.map(|it| (it.target_port, it.local)).collect()
     }
 
-    /// The sessions that a new login may be meant to replace, although its ISID is another one.
+    /// The sessions that a new libiscsi login may be meant to replace. libiscsi uses a new ISID for each login, so they have
+    /// other ISIDs.
     pub(super) fn possibly_replaced(
         &self,
         tenant: Option<&str>,
@@ -365,8 +368,8 @@ impl Registry {
         }
     }
 
-    /// Ends the sessions of these initiators, discovery included, and waits until their I/O has ended and they are gone.
-    /// Returns how many there were. Who may still log in has to be refused first.
+    /// Ends the sessions of these initiators, discovery included, and waits until their I/O has ended and they are gone. Returns
+    /// how many there were. The caller must refuse new logins of these initiators first.
     pub(super) async fn cut(&self, initiators: &BTreeSet<String>) -> usize {
         let mut cut = BTreeSet::new();
         loop {
@@ -455,7 +458,7 @@ mod tests {
             assert_eq!(other.asked.take(), None);
             registry.leave(first.info.id);
             assert!(poll_once(&mut cut).await.is_none());
-            // One that was let in just before its name was refused.
+            // This session was admitted just before its initiator was refused.
             let third = registry.enter(named("iqn.x:a"), Arc::default(), 0).unwrap();
             registry.leave(second.info.id);
             assert!(poll_once(&mut cut).await.is_none());

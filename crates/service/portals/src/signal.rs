@@ -1,10 +1,10 @@
-//! A wake-up call between the parts of one connection: they live in one thread.
+//! Lets one task of a connection wake another. All tasks of a connection run on one thread.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 
-/// Remembers one call until somebody waits for it. One waiter at a time.
+/// A wake-up flag for one waiter at a time. A call is remembered until the next wait.
 #[derive(Default)]
 pub(super) struct Signal {
     called: Cell<bool>,
@@ -12,7 +12,7 @@ pub(super) struct Signal {
 }
 
 impl Signal {
-    /// Wakes the waiter, or the next one.
+    /// Wakes the waiter. If there is none, the next wait returns at once.
     #[inline]
     pub(super) fn call(&self) {
         self.called.set(true);
@@ -22,7 +22,7 @@ impl Signal {
         }
     }
 
-    /// Waits for a call since the last wait ended.
+    /// Returns once [`Signal::call`] has been called since the previous wait ended.
     pub(super) async fn wait(&self) {
         poll_fn(|context| {
             if self.called.replace(false) {

@@ -9,17 +9,17 @@ pub(crate) use budget::{Budgets, Share};
 use event_listener::EventListener;
 use reactor::JoinHandle;
 
-/// A task of a connection beside the one that reads, so that what wakes one of them often does not make all look.
+/// A connection's writer or watcher. Each is a separate task, so that frequent wake-ups of one do not poll the others.
 pub(crate) struct Beside<End>(pub(crate) JoinHandle<End>);
 
 impl<End: From<io::Error>> Beside<End> {
-    /// Waits until it ends the connection.
+    /// Waits until the task returns, with its reason for ending the connection.
     pub(crate) async fn ended(&mut self) -> End {
         let ended = (&mut self.0).await;
         ended.unwrap_or_else(|error| io::Error::other(error).into())
     }
 
-    /// Returns when it does nothing any more.
+    /// Cancels the task, and waits until it has stopped.
     pub(crate) async fn stop(mut self) {
         self.0.abort();
         let _ = (&mut self.0).await;
@@ -32,7 +32,7 @@ impl<End> Drop for Beside<End> {
     }
 }
 
-/// Waits for any of the listeners; for ever when there is none.
+/// Waits until any of the listeners is notified. Never returns if the list is empty.
 pub(crate) async fn any(listeners: &mut [EventListener]) {
     std::future::poll_fn(|context| {
         for listener in listeners.iter_mut() {

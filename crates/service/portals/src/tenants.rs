@@ -14,18 +14,18 @@ use nvme::auth::Account;
 /// What the portals know of a tenant.
 #[derive(Clone, Debug)]
 pub struct Tenant {
-    /// Tells it from an earlier tenant of the same name.
+    /// Distinguishes the tenant from an earlier tenant of the same name.
     pub(crate) id: u128,
     chap: Arc<ChapConfig>,
     hosts: HashMap<String, Account>,
     from: Vec<IpNet>,
     pub(crate) sessions_max: usize,
-    /// It has no sessions, and gets none.
+    /// A suspended tenant's sessions are ended, and its logins are refused.
     pub is_suspended: bool,
 }
 
 impl Tenant {
-    /// Each account also works as `TENANT/USER`, which is its name for discovery.
+    /// Creates a tenant. Each of its iSCSI accounts also works under the name `TENANT/USER`, which is needed for discovery.
     pub fn new(
         name: &str,
         id: u128,
@@ -117,7 +117,7 @@ impl Tenants {
     }
 }
 
-/// What one iSCSI connection is judged by.
+/// The tenants and settings against which one iSCSI connection's login is checked.
 #[derive(Debug)]
 pub(crate) struct Logins {
     pub(crate) tenants: Arc<Tenants>,
@@ -133,7 +133,8 @@ impl Logins {
         self.provider.chap.is_none() || self.provider.is_chap_optional
     }
 
-    /// The owners of the targets that a login has proven its right to. A normal session has one.
+    /// The owners of the targets that a login may see: a tenant's name, or `None` for the provider. A normal session has exactly
+    /// one.
     pub(crate) fn owners(&self, request: &LoginRequest) -> Vec<Option<String>> {
         if request.session_type == iscsi::SessionType::Normal {
             return vec![

@@ -1,4 +1,5 @@
-//! What an initiator asked for and was not given, for want of a grant or of a volume: the answer to it says neither.
+//! Detects commands that ask for a volume that does not exist or is not granted, so that they can be logged. The response does
+//! not tell the initiator which of the two applies.
 
 use block::BlockDevice;
 use iscsi::target::Command;
@@ -9,16 +10,16 @@ use scsi::sense::SenseFormat;
 /// Operation code of REPORT LUNS (SPC-4 6.33).
 const REPORT_LUNS: u8 = 0xa0;
 
-/// What was asked for.
+/// What an initiator asked for and did not get.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Withheld {
     /// A LUN, and the volume there, if there is one.
     Lun(u16, Option<String>),
-    /// The list of volumes, which is empty for this initiator and not for others.
+    /// The list of volumes. It was empty for this initiator, although the target has volumes.
     All,
 }
 
-/// Looks at a final answer for one that withholds something.
+/// Returns what a response withholds from the initiator, if anything: an unknown LUN, or all LUNs in REPORT LUNS.
 pub(super) fn withheld<D: BlockDevice>(
     target: &TargetNode<D>,
     command: &Command,

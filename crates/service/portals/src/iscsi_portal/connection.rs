@@ -1,4 +1,4 @@
-//! One connection, from accept to close: it receives, sends, and watches the clock.
+//! One iSCSI connection, from accept to close. Three tasks run it: a reader, a writer, and a watcher for timeouts and requests.
 
 mod commands;
 mod liveness;
@@ -32,18 +32,19 @@ use crate::tasks::{Beside, Budgets, any};
 use crate::withheld::Withheld;
 use crate::{Place, PortalInfo, Service, memory};
 
-/// Room for one reception, in bytes.
+/// The size of the buffer for one read of the socket.
 const RECEIVE_BYTES: usize = 64 * 1024;
-/// Data of a command from this length on is received where it belongs instead of being copied there, in bytes.
+/// Write data of at least this length is received directly into the command's buffer, without a copy.
 const OWN_RECEPTION_BYTES: usize = 16 * 1024;
-/// After data of this length more of the kind is expected, and no more is received at once than a few headers, in bytes.
+/// After write data of at least this length, more long writes are expected. The next read is then limited to [`HEADERS_BYTES`],
+/// so that their data can be received without a copy too.
 const LONG_DATA_BYTES: usize = 48 * 1024;
 const HEADERS_BYTES: usize = 1024;
 /// The most that is given to the socket at once, in bytes.
 const SEND_BYTES: usize = 1024 * 1024;
 /// The limit for data that is being read or waits to be sent, in bytes. No command starts while the output exceeds it.
 const OUTGOING_LIMIT_BYTES: usize = 32 * 1024 * 1024;
-/// Output, in bytes, above which it is sent before the next command is looked at.
+/// If more output than this is queued, it is sent before the next command is handled.
 const SEND_EARLY_BYTES: usize = 1024 * 1024;
 /// How long one send of at most [`SEND_BYTES`] may take before the initiator counts as dead.
 const SEND_LIMIT: Duration = Duration::from_secs(60);
@@ -94,7 +95,7 @@ impl From<CloseReason> for End {
     }
 }
 
-/// The session of a connection, from the answer to its login on.
+/// The session of a connection. It exists from the time when the login is answered.
 struct Session<D: BlockDevice> {
     /// `None` for discovery.
     nexus: Option<Arc<NexusSession<D>>>,
@@ -115,9 +116,10 @@ struct Connection<D: BlockDevice> {
     logins: Arc<crate::tenants::Logins>,
     machine: RefCell<Machine>,
     session: RefCell<Option<Rc<Session<D>>>>,
-    /// Its place among those who have not logged in.
+    /// The connection's place among the pending logins, until it has logged in.
     place: RefCell<Option<Place>>,
-    /// What its initiator was told to be withheld: each once.
+    /// The volumes or targets that this initiator asked for without a grant, and that were already reported. Each is reported
+    /// once.
     withheld: RefCell<HashSet<Withheld>>,
     /// The login was refused by the service, which has recorded it.
     turned_away: Cell<bool>,
@@ -125,23 +127,25 @@ struct Connection<D: BlockDevice> {
     of_server: Cell<bool>,
     /// Commands whose data has not come yet, by ITT.
     waiting: RefCell<ByTag<Task<D>>>,
-    /// Commands that are about to run. Empty whenever anything is waited for.
+    /// Commands that are about to run. The batch is always run before the reader awaits anything.
     batch: RefCell<Batch<D>>,
-    /// Commands that run and have not ended at once, by ITT. The number tells two users of one ITT apart.
+    /// The commands that run as tasks, by ITT. The value is a serial number, which tells apart two commands with the same ITT.
     running: RefCell<ByTag<u64>>,
     next_serial: Cell<u64>,
     /// Older sessions whose commands may still overtake those of this one.
     predecessors: RefCell<Vec<Arc<Predecessor<D>>>>,
     /// A newer session waits for the answer to a challenge.
     is_awaited: Cell<bool>,
-    /// When a write that might have been late has last caused a challenge.
+    /// When the initiator was last challenged because of a write that it might have given up.
     pinged: Cell<Option<Instant>>,
     /// The session is known to ping like QEMU.
     is_qemu: Cell<bool>,
-    /// A command is being started by who sends all answers afterwards, and needs no call.
+    /// Set while the reader starts a command. The reader sends all output afterwards, so a command that completes at once need
+    /// not wake the writer.
     starting: Cell<bool>,
     budgets: Budgets,
-    /// Since when what is being looked at waits for nobody but this target.
+    /// When the current input arrived, or when the reader last finished waiting for the initiator to accept output. Command
+    /// latency is measured from here.
     received: Cell<Instant>,
     /// When the send that is under way began.
     send_began: Cell<Instant>,
@@ -149,7 +153,7 @@ struct Connection<D: BlockDevice> {
     output: Signal,
     /// Output has been sent.
     room: Signal,
-    /// The watcher should look again at what it waits for.
+    /// Wakes the watcher, so that it checks its timeouts and listeners again.
     watched: Signal,
 }
 
@@ -222,7 +226,7 @@ pub(crate) async fn serve<D: BlockDevice>(
         let reader = pin!(connection.read());
         future::or(reader, future::or(writer.ended(), watcher.ended())).await
     };
-    // What they were doing has ended before the last words are sent.
+    // Wait until both tasks have stopped, before `close` sends the last responses.
     writer.stop().await;
     watcher.stop().await;
     tracing::debug!(%end, %peer, "connection over");
@@ -230,7 +234,7 @@ pub(crate) async fn serve<D: BlockDevice>(
 }
 
 impl<D: BlockDevice> Connection<D> {
-    /// Feeds the computer and acts upon what it tells.
+    /// The reader: passes received bytes to the state machine, and handles its events.
     async fn read(self: &Rc<Self>) -> End {
         let mut buf = BytesMut::with_capacity(RECEIVE_BYTES);
         let mut begins = true;
@@ -274,7 +278,7 @@ impl<D: BlockDevice> Connection<D> {
         }
     }
 
-    /// Receives data of a command to where it belongs.
+    /// Receives write data directly into the command's buffer.
     async fn receive_data(self: &Rc<Self>, mut reception: Reception) -> Result<(), End> {
         let (received, buffer) = self
             .stream
@@ -292,7 +296,7 @@ impl<D: BlockDevice> Connection<D> {
         self.go_on(fatal).await
     }
 
-    /// Acts upon what came, and answers.
+    /// Handles the events that the received bytes have caused, and sends the responses.
     async fn go_on(self: &Rc<Self>, received: Result<(), Fatal>) -> Result<(), End> {
         self.note_liveness();
         if let Some(end) = self.dispatch().await {
@@ -312,11 +316,11 @@ impl<D: BlockDevice> Connection<D> {
         }
     }
 
-    /// Watches the clock, and those who want the session to end.
+    /// The watcher: handles timeouts, aborts, and other threads' requests to ping, challenge or end the session.
     async fn watch(self: &Rc<Self>) -> End {
         loop {
             let session = self.session.borrow().clone();
-            // Listeners first, then a look, so that no call is missed.
+            // Register the listeners before checking their conditions, so that no notification is missed.
             let mut calls: Vec<EventListener> = Vec::new();
             if let Some(place) = &*self.place.borrow() {
                 calls.push(place.listen());
@@ -361,7 +365,7 @@ impl<D: BlockDevice> Connection<D> {
                 self.send_challenge(session);
                 self.send_ping(session);
             }
-            // Who is no initiator logs in never.
+            // Another server never logs in, so the login timeout does not apply to it.
             let deadline = match self.of_server.get() {
                 true => None,
                 false => self.machine.borrow().next_timeout(),
@@ -386,11 +390,12 @@ impl<D: BlockDevice> Connection<D> {
                 }
                 self.output.call();
             } else if self.stream.is_flushing() {
-                // The initiator has bytes to fetch first: its silence does not count while it fetches them.
+                // A send is in progress. The initiator's silence does not count meanwhile; only the time limit of the send does.
                 if self.send_began.get().elapsed() > SEND_LIMIT {
                     return End::PeerDead;
                 }
-                // Only then, because a write on another path may be waiting for a challenge.
+                // Sleep only if the timeout is due, to avoid spinning. A write on another path may be waiting for this task to
+                // send a challenge.
                 if is_due {
                     reactor::sleep(Duration::from_millis(250)).await;
                 }
@@ -403,10 +408,10 @@ impl<D: BlockDevice> Connection<D> {
         self.output.call();
     }
 
-    /// Acts upon everything the computer has to tell.
+    /// Handles all pending events of the state machine.
     async fn dispatch(self: &Rc<Self>) -> Option<End> {
         loop {
-            // A command stays in the computer while it waits for room, so that a challenge holds it back too.
+            // A command stays in the state machine while the output is over its limit, so that a challenge holds it back too.
             while self.machine.borrow().transmit_pending_bytes() > OUTGOING_LIMIT_BYTES
                 && self.machine.borrow().has_command()
             {

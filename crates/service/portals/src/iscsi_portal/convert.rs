@@ -1,10 +1,10 @@
-//! Between the words of the transport and those of the target.
+//! Converts the logical unit's types to those of the iSCSI transport.
 
 use iscsi::target::ScsiResponse;
 use logical_unit::Response;
 use smallvec::SmallVec;
 
-/// The end of a command.
+/// Converts a command's status, sense data and read data to an iSCSI response.
 pub(super) fn response(response: Response) -> ScsiResponse {
     ScsiResponse {
         status: response.status as u8,

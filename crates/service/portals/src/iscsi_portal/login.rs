@@ -1,4 +1,4 @@
-//! Who is let in, and what happens to a session that was there before (RFC 7143 6.3.5).
+//! Decides which iSCSI logins are accepted, and ends the older session that a login replaces (RFC 7143 6.3.5).
 
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
@@ -20,24 +20,24 @@ use crate::registry::Entry;
 use crate::registry::challenge::{Delays, Predecessor};
 use crate::{PortalInfo, Service, SessionInfo};
 
-/// How long a login waits for the I/O of the session that it takes the place of.
+/// How long a login waits for the I/O of the session that it replaces.
 const REINSTATEMENT_LIMIT: Duration = Duration::from_secs(12);
 
-/// A session that was let in.
+/// An accepted login.
 pub(super) struct Admitted<D: BlockDevice> {
     /// The nexus; `None` for discovery.
     pub(super) nexus: Option<Arc<NexusSession<D>>>,
-    /// Its place in the registry.
+    /// The session's entry in the registry.
     pub(super) entry: Arc<Entry>,
     /// The targets that SendTargets reports to it.
     pub(super) targets: Vec<String>,
-    /// TSIH.
+    /// The target's handle for the session.
     pub(super) tsih: NonZeroU16,
     /// The sessions that it may have replaced.
     pub(super) predecessors: Vec<Arc<Predecessor<D>>>,
 }
 
-/// A session that was turned away.
+/// A refused login.
 pub(super) struct Refused {
     pub(super) status: LoginStatus,
     pub(super) reason: String,
@@ -101,7 +101,8 @@ pub(super) async fn admit<D: BlockDevice>(
         };
         predecessors = challenge_older(service, &node, &nexus).await?;
         let session = attach(&node, (nexus, replaces), portal, peer).await?;
-        // A pool address is always active/optimized, and libiscsi has only one path.
+        // The initiator may remember ALUA states from before a failover, so make it read them again. That is needless at a pool
+        // address, which is always active/optimized, and for libiscsi, which has only one path.
         if !service.is_of_pool(portal.target_port) && !iscsi::target::is_libiscsi_isid(request.isid)
         {
             session.announce_access_states();
@@ -145,10 +146,10 @@ pub(super) async fn admit<D: BlockDevice>(
             return Err(Refused::new(LoginStatus::OUT_OF_RESOURCES, why));
         }
     };
-    // The registry never gives the handle 0.
+    // The registry never assigns the TSIH 0.
     let tsih = NonZeroU16::new(entry.info.tsih).unwrap_or(NonZeroU16::MAX);
-    // Who cuts an initiator off first refuses it, then looks at the sessions there are: either it has seen this one, or
-    // this one sees the refusal.
+    // Check again, now that the session is registered. `Service::cut` first refuses the initiator, and then lists its sessions.
+    // So either it sees this session, or this check sees the refusal.
     if let Err(refused) = refuse() {
         if let Some(nexus) = nexus {
             nexus.detach(logical_unit::DetachReason::NexusLoss).await;
@@ -171,7 +172,8 @@ pub(super) async fn admit<D: BlockDevice>(
     })
 }
 
-/// The target port of a login's nexus, and whether a session at the same address has that nexus: see [`inherit`].
+/// Chooses the target port of a login's nexus: see [`inherit`]. The flag says whether the login may replace a session that has
+/// this nexus.
 async fn target_port<D: BlockDevice>(
     service: &Service<D>,
     node: &logical_unit::TargetNode<D>,
@@ -195,7 +197,7 @@ async fn target_port<D: BlockDevice>(
     (inherit::target_port(own, &sessions, &registered), false)
 }
 
-/// Why a connection cannot be added to the session that it names: a session has one.
+/// Refuses a login that would add a connection to an existing session. A session can have only one connection.
 pub(super) fn join<D: BlockDevice>(
     service: &Service<D>,
     request: &LoginRequest,
@@ -265,7 +267,7 @@ pub(super) fn challenge<D: BlockDevice>(
     let one = |entry: Arc<Entry>| {
         let mut theirs = nexus.clone();
         (theirs.initiator.isid, theirs.target_port) = (entry.info.isid, entry.info.target_port);
-        // Without a nexus it has no command left. Neither has a session whose nexus the challenger has taken over.
+        // Skip a session that has no nexus any more, or whose nexus the challenger has taken over. Neither has a command left.
         let session = node.session(&theirs).filter(|_| theirs != *nexus)?;
         Some(Predecessor::challenge(entry, session, delays))
     };
@@ -279,7 +281,7 @@ fn still_at_work() -> Refused {
     )
 }
 
-/// Brings the nexus up; a session that it has already is ended first (session reinstatement).
+/// Attaches the nexus. If another session has this nexus, that session is ended first (session reinstatement).
 async fn attach<D: BlockDevice>(
     node: &Arc<logical_unit::TargetNode<D>>,
     (mut nexus, replaces): (Nexus, bool),
@@ -291,7 +293,8 @@ async fn attach<D: BlockDevice>(
         match node.attach_at(nexus.clone(), portal.target_port, peer.to_string()) {
             Ok(session) => return Ok(session),
             Err(AttachError::Refused(reason)) => return Err(cut_off(reason)),
-            // Only a free nexus is inherited. The login's own one is taken back, also from a path that has inherited it.
+            // A login inherits only a nexus that is free, and otherwise falls back to its portal's own target port. It always
+            // takes that port's nexus, even from a path that has inherited it.
             Err(AttachError::InUse(old))
                 if !replaces
                     && nexus.target_port != portal.target_port

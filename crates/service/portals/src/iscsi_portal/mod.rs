@@ -1,5 +1,5 @@
-//! An iSCSI connection ([`connection`]) has a reader that feeds the protocol computer and starts commands, a writer that sends
-//! what is queued, and a watcher for timers and for those who want the session to end.
+//! iSCSI portals. Each [`connection`] has three tasks. The reader feeds the protocol's state machine and starts commands. The
+//! writer sends the queued output. The watcher handles timers, and requests to end the session.
 
 pub(crate) mod connection;
 mod convert;

@@ -1,4 +1,4 @@
-//! Connections of other servers, which begin differently from those of initiators.
+//! Connections that other servers open to an iSCSI portal. Their first bytes tell them apart from those of initiators.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub(crate) fn is_server(begins: &[u8]) -> bool {
         .any(|it| begins.starts_with(it))
 }
 
-/// Gives the socket of a standby that wants a tunnel to another thread.
+/// Hands the socket of a standby that asks for a tunnel over to another thread.
 pub(super) fn pass_on_tunnel<D: BlockDevice>(service: &Service<D>, stream: &LeasedStream) {
     match (service.servers.get(), stream.to_std()) {
         (Some(requests), Ok(socket)) => Arc::clone(requests).accept_tunnel(socket),
@@ -32,7 +32,7 @@ pub(super) fn pass_on_tunnel<D: BlockDevice>(service: &Service<D>, stream: &Leas
     }
 }
 
-/// Answers a server, which has sent `begins` so far, and closes the connection.
+/// Answers another server's request, and closes the connection. `begins` has the bytes that were received so far.
 pub(super) async fn answer<D: BlockDevice>(
     service: &Service<D>,
     stream: &LeasedStream,
@@ -73,7 +73,8 @@ pub(super) async fn answer<D: BlockDevice>(
     }
 }
 
-/// Waits briefly for the replies that are under way. A join or a switch orders the shutdown before its reply is sent.
+/// Waits briefly until the pending replies to other servers are sent. A request to join or to switch over triggers the shutdown
+/// before its own reply is sent.
 pub(crate) async fn wait_for_replies<D: BlockDevice>(service: &Service<D>) {
     let deadline = Instant::now() + REPLYING;
     while Arc::strong_count(&service.answering) > 1 && Instant::now() < deadline {

@@ -1,5 +1,5 @@
-//! The commands of an admin queue. Only two of them wait for a device, and none waits for another, so Keep Alive is answered
-//! whatever the devices do.
+//! The commands of an admin queue. No command waits for another, so Keep Alive is answered even if a device hangs. Only a
+//! shutdown and the Reservation Persistence feature wait for a device.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -110,8 +110,8 @@ impl<D: BlockDevice> Connection<D> {
         Ok(())
     }
 
-    /// Completes a shutdown when the cached volumes that the host uses have been flushed. A volume that refuses a flush of this
-    /// host is left out.
+    /// Flushes the volumes that the host uses and that have a write cache, and then completes the controller's shutdown. A volume
+    /// that refuses this host's flush is skipped.
     fn flush_caches(self: &Rc<Self>, session: &NexusSession<D>, id: u16) {
         let (flush, units) = (nvme::io::flush(), session.logical_units());
         let cached = units.iter().filter(|unit| !unit.volume().is_durable());

@@ -1,8 +1,9 @@
-//! A controller with its queues. Losing any connection ends all of them, and so does the keep-alive time: the host then sends
-//! its commands again elsewhere, and none of the old ones may begin.
+//! An NVMe controller with its queues. All its connections end when one of them is lost, or when the keep-alive time expires. The
+//! host then sends its commands again on another path, so none of the old commands may begin.
 //!
-//! Only an idle I/O queue that the host closes in order ends alone. That can also be the first sign that the host has given the
-//! controller up, so the association is *in doubt* until the host shows that it still uses it.
+//! The one exception is an idle I/O queue that the host closes cleanly: only that queue ends. But such a close can also be the
+//! first sign that the host has given up the controller. So the association is *in doubt* until the host shows that it still uses
+//! the controller.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -27,8 +28,8 @@ use crate::pending_logins::Expected;
 const IDLE_LIMIT: Duration = Duration::from_secs(120);
 /// The epoch of an association that has ended.
 const ENDED: u32 = u32::MAX;
-/// How many Keep Alives end a doubt. The first may have been sent before the host gave the controller up. Linux sends the second
-/// only when it has the response to the first.
+/// How many Keep Alives prove that the host still uses an association that is in doubt. One is not enough, because it may have
+/// been sent before the host gave up the controller. Linux sends the second only after the response to the first.
 const PROOFS: u8 = 2;
 
 struct Queues<D: BlockDevice> {
@@ -40,7 +41,7 @@ struct Queues<D: BlockDevice> {
     end: Option<String>,
     /// How many I/O queues the host may connect.
     granted: u16,
-    /// The places for those that it has not connected yet.
+    /// Extra places among the pending logins, for the granted queues that the host has not connected yet.
     expected: Expected,
 }
 
@@ -59,22 +60,23 @@ pub(super) struct Association<D: BlockDevice> {
     pub(super) port: u16,
     /// The subsystem of the provider or of a tenant.
     pub(super) node: Arc<logical_unit::TargetNode<D>>,
-    /// The registrant that the host is.
+    /// The host's identity for persistent reservations, which all its queues share.
     pub(super) host: Nexus,
-    /// The address of the admin queue.
+    /// The IP address from which the host connected the admin queue.
     pub(super) peer: IpAddr,
     pub(super) is_discovery: bool,
     /// `None` if its I/O queues have small buffers.
     pub(super) full_buffers: Option<FullBuffers>,
     pub(super) controller: Mutex<Controller>,
-    /// The controller's setting, for the I/O queues.
+    /// Whether the host accepts command retry delays. It is copied from `controller`, so that I/O queues can read it without the
+    /// lock.
     pub(super) takes_delays: AtomicBool,
     pub(super) backoff: Mutex<Backoff>,
-    /// How many Keep Alives must still come until the doubt ends.
+    /// How many more Keep Alives are needed to end the doubt. Zero if the association is not in doubt.
     missing_proofs: AtomicU8,
-    /// There may be events, or the queues, the doubt or the epoch have changed.
+    /// Notified when there may be asynchronous events to report, or when the queues, the doubt or the epoch change.
     pub(super) changed: Event,
-    /// It is raised when the I/O queues end. Those of an earlier epoch begin no command.
+    /// Incremented whenever all I/O queues are ended, as at a controller reset. A queue of an earlier epoch begins no command.
     epoch: AtomicU32,
     /// When the keep-alive time runs out, in microseconds of [`reactor::now`].
     deadline_us: AtomicU64,
@@ -85,7 +87,7 @@ fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// The registrant that the sender of a Connect is.
+/// The identity, for persistent reservations, of the host that sent `connect`.
 pub(super) fn host_of(connect: &Connect) -> Nexus {
     Nexus {
         initiator: InitiatorPort {
@@ -145,7 +147,7 @@ impl<D: BlockDevice> Association<D> {
         nexus
     }
 
-    /// The epoch that a new I/O queue belongs to; `None` after the end.
+    /// The epoch that a new I/O queue belongs to. `None` once the association has ended.
     pub(super) fn epoch(&self) -> Option<u32> {
         Some(self.epoch.load(SeqCst)).filter(|epoch| *epoch != ENDED)
     }
@@ -153,7 +155,7 @@ impl<D: BlockDevice> Association<D> {
     /// Starts the keep-alive time again.
     pub(super) fn keep_alive(&self) {
         let time = self.controller.lock().keep_alive_ms();
-        // The granularity is 100 ms.
+        // The keep-alive timer has a granularity of 100 ms, so round up.
         let time = time.map_or(IDLE_LIMIT, |ms| {
             Duration::from_millis(u64::from(ms).next_multiple_of(100))
         });
@@ -204,7 +206,7 @@ impl<D: BlockDevice> Association<D> {
         }
     }
 
-    /// Counts a Keep Alive against the doubt. Call it before the response is sent.
+    /// Counts a Keep Alive towards ending the doubt. Call it before the response is sent.
     pub(super) fn lessen_doubt(&self) {
         let one_less = |missing: u8| missing.checked_sub(1);
         if self.missing_proofs.fetch_update(SeqCst, SeqCst, one_less) == Ok(1) {
@@ -220,7 +222,8 @@ impl<D: BlockDevice> Association<D> {
             && self.host == other.host
     }
 
-    /// Its epoch and its I/O queues while it is in doubt. `None` after the doubt, and after the end, when they are retired.
+    /// The epoch and the I/O queues, if the association is in doubt. `None` otherwise, and also once the association has ended,
+    /// because its queues are then on the subsystem's list of retired queues.
     pub(super) fn doubtful_queues(&self) -> Option<(u32, Vec<Arc<NexusSession<D>>>)> {
         let queues = self.queues.lock();
         let epoch = self.epoch().filter(|_| self.is_in_doubt())?;
@@ -254,7 +257,8 @@ impl<D: BlockDevice> Association<D> {
         }
     }
 
-    /// Ends the association. If `epoch` is given and is over, the queue that calls was expected to end, and nothing happens.
+    /// Ends the association. An I/O queue passes its own `epoch`. If that epoch is over, the queue was expected to close, and
+    /// nothing happens.
     pub(super) fn end(&self, epoch: Option<u32>, why: String, subsystem: &Subsystem<D>) {
         let mut queues = self.queues.lock();
         if self
@@ -267,8 +271,10 @@ impl<D: BlockDevice> Association<D> {
         }
     }
 
-    /// A command is counted as running before its queue looks at the epoch, and the epoch changes before the queues are retired.
-    /// So either a later command of the host sees the old one and waits, or the old one sees the new epoch and does not run.
+    /// Starts the next epoch, and hands the current I/O queues to the subsystem as retired.
+    ///
+    /// A command is counted as running before its queue checks the epoch, and the epoch changes before the queues are retired. So
+    /// either a later command of the host sees the old command and waits, or the old command sees the new epoch and does not run.
     fn retire(&self, queues: &mut Queues<D>, next_epoch: u32, subsystem: &Subsystem<D>) {
         self.epoch.store(next_epoch, SeqCst);
         let ended = std::mem::take(&mut queues.current);
@@ -277,7 +283,7 @@ impl<D: BlockDevice> Association<D> {
         ended.values().for_each(|queue| queue.request_drop());
     }
 
-    /// The I/O of a queue has ended. Its number can be used again.
+    /// Removes a queue whose I/O has ended. Its number can be used again.
     pub(super) fn queue_detached(&self, session: &NexusSession<D>, subsystem: &Subsystem<D>) {
         let mut queues = self.queues.lock();
         queues.current.retain(|_, other| other.id() != session.id());
@@ -288,7 +294,7 @@ impl<D: BlockDevice> Association<D> {
         self.changed.notify(usize::MAX);
     }
 
-    /// After the end: waits until the I/O of all queues has ended, and says why the association did.
+    /// Waits until the I/O of all queues has ended, and returns why the association ended. Call it after [`Association::end`].
     pub(super) async fn drained(&self) -> String {
         loop {
             let changed = self.changed.listen();

@@ -1,6 +1,6 @@
-//! Who is let in: Connect, authentication, and the sessions that come of them.
+//! Admits NVMe hosts: the Connect command, authentication, and the creation of sessions.
 //!
-//! Linux deletes a disk for good when Connect fails with Do Not Retry. So a refusal that can pass leaves that bit out.
+//! Linux deletes a disk for good when Connect fails with Do Not Retry. So a refusal that may be temporary leaves that bit clear.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -22,7 +22,8 @@ use crate::{NvmeSession, Presented, RefusedLogin, SessionInfo};
 
 use crate::tenants::Tenants;
 
-/// Discovery is not authenticated. While authentication is required, it cannot take more of the sessions than this.
+/// The most discovery controllers while authentication is required or tenants exist. Discovery is not authenticated, so it must
+/// not be able to use up all sessions.
 const UNPROVEN_DISCOVERIES_MAX: usize = 256;
 
 /// How long a Connect waits for the end of the queue that has its number. SPDK uses a number again right after it has closed a
@@ -44,12 +45,12 @@ pub(super) struct Login<D: BlockDevice> {
 struct Refusal(Completion, String);
 
 impl Refusal {
-    /// Linux 6.12 would notice a closed connection only after a minute.
+    /// A temporary refusal. It is sent as a status, because Linux 6.12 would notice a closed connection only after a minute.
     fn passing(why: impl Into<String>) -> Self {
         Self(Status::CONNECT_BUSY.into(), why.into())
     }
 
-    /// A wrong field that may be right when the host tries again.
+    /// Refuses an invalid field without Do Not Retry, because the same value may be valid when the host tries again.
     fn for_now(field: Field, why: &str) -> Self {
         let mut completion = Completion::from(field);
         completion.status = Status(completion.status.code());
@@ -57,11 +58,11 @@ impl Refusal {
     }
 }
 
-/// Why a host of the provider is refused.
+/// The reason for refusing a host that connects to the provider's subsystem (not a tenant's) without an account.
 pub(crate) const NO_ACCOUNT: &str =
     "authentication is required, and the host has no account ('ringfence chap add')";
 
-/// The error says why a host with this keep-alive time is refused.
+/// Checks a host's keep-alive time. The error is the reason for refusing the host.
 pub(crate) fn check_keep_alive(keep_alive_ms: u32, max_ms: u32) -> Result<(), String> {
     match (1..=max_ms).contains(&keep_alive_ms) {
         true => Ok(()),
@@ -222,8 +223,8 @@ impl<D: BlockDevice> Connection<D> {
                 &format!("the subsystem is named {}", subsystem.nqn),
             ));
         }
-        // Linux does not reconnect after a failed authentication. Another server may have the account, or the operator may add
-        // it.
+        // Refuse a host without an account now, with a temporary status: Linux does not reconnect after a failed authentication.
+        // Another server may have the account, or the operator may add it.
         let is_of_tenant = tenant.is_some()
             || is_discovery && tenants.at(self.stream.peer_addr().ip()).next().is_some();
         if !is_of_tenant
@@ -389,13 +390,14 @@ impl<D: BlockDevice> Connection<D> {
             Ok(member) => {
                 self.place.take();
                 self.watched.call();
-                // A queue connects once.
+                // A queue connects only once, so `member` is still empty.
                 let _ = self.member.set(member);
                 Ok(())
             }
             Err(why) => {
                 if let Some(session) = session {
-                    // It holds the controller identifier, which is part of the nexus.
+                    // Keep the association alive until the nexus is detached. That reserves its controller identifier, which is
+                    // part of the nexus.
                     let association = association.clone();
                     reactor::spawn_detached(async move {
                         session.detach(DetachReason::NexusLoss).await;
@@ -475,7 +477,8 @@ impl<D: BlockDevice> Connection<D> {
             asked.unwrap_or_default(),
             self.service.sessions_max(tenant),
         )?;
-        // A fence first refuses the host, and then looks at the sessions. So it sees this one, or this one sees the refusal.
+        // Check again, now that the session is registered. A fence first refuses the host, and then lists the sessions. So either
+        // the fence sees this session, or this check sees the refusal.
         if let Some(why) = association
             .node
             .refusal(&connect.host)

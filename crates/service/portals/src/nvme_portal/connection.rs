@@ -1,4 +1,5 @@
-//! One connection, from accept to close: it receives, sends, and watches the clock.
+//! One NVMe/TCP connection, from accept to close. Three tasks run it: a reader, a writer, and a watcher for timeouts and
+//! requests.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashMap;
@@ -31,14 +32,15 @@ use crate::signal::Signal;
 use crate::tasks::{Beside, Budgets, Share, any};
 use crate::{Place, Service};
 
-/// Room for one reception.
+/// The size of the buffer for one read of the socket.
 const RECEIVE_BYTES: usize = 160 * 1024;
-/// Data of this length or more is received where it belongs, instead of being copied there.
+/// Write data of at least this length is received directly into the command's buffer, without a copy.
 const OWN_RECEPTION_BYTES: usize = 16 * 1024;
-/// After data of this length, more of the kind is expected, and only a few headers are received at once.
+/// After write data of at least this length, more long writes are expected. The next read is then limited to [`HEADERS_BYTES`],
+/// so that their data can be received without a copy too.
 const LONG_DATA_BYTES: usize = 48 * 1024;
 const HEADERS_BYTES: usize = 1024;
-/// Output of this length is sent before the next command is looked at.
+/// Once this much output is queued, it is sent before the next command is handled.
 const SEND_BYTES: usize = 128 * 1024;
 /// The limit for the data of large commands and of the output. While the output alone exceeds it, nothing more is received.
 const BUSY_LIMIT_BYTES: usize = 16 << 20;
@@ -48,8 +50,8 @@ const LOGIN_LIMIT: Duration = Duration::from_secs(15);
 const FUSED_LIMIT: Duration = Duration::from_secs(2);
 /// How long a closing connection tries to send what is queued.
 const LAST_SEND: Duration = Duration::from_secs(2);
-/// How long the admin queue outlives a lost I/O queue, for properties only. A host that disconnects closes its I/O queues first,
-/// and then waits for the shutdown of the controller.
+/// How long the admin queue stays open after an I/O queue was lost. It accepts only fabrics commands, such as Property Set,
+/// meanwhile. A host that disconnects closes its I/O queues first, and then waits for the shutdown of the controller.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 
 /// While its association is in doubt, a queue that has asked for data may be silent for this long.
@@ -82,7 +84,7 @@ pub(super) enum End {
     Stopped,
 }
 
-/// What a queue is after its Connect and authentication.
+/// The role of a queue in its association, after Connect and authentication.
 pub(super) enum Member<D: BlockDevice> {
     Admin {
         association: Arc<Association<D>>,
@@ -129,7 +131,7 @@ pub(super) struct Connection<D: BlockDevice> {
     pub(super) portal: NvmePortal,
     pub(super) stream: LeasedStream,
     pub(super) queue: RefCell<Queue>,
-    /// Its place among the connections that have not logged in.
+    /// The connection's place among the pending logins, until it has joined an association.
     pub(super) place: RefCell<Option<Place>>,
     pub(super) login: RefCell<Option<Login<D>>>,
     /// A Connect whose queue number is still in use.
@@ -137,24 +139,25 @@ pub(super) struct Connection<D: BlockDevice> {
     pub(super) member: OnceCell<Member<D>>,
     pub(super) waiting: RefCell<HashMap<u16, Waiting<D>>>,
     pub(super) fuser: RefCell<Fuser>,
-    /// When the first half in `fuser` fails.
+    /// The deadline for the second half of the fused pair whose first half is in `fuser`.
     pub(super) fused_until: Cell<Option<Instant>>,
-    /// Commands that are about to run. Empty whenever anything is waited for.
+    /// Commands that are about to run. The batch is always run before the reader waits for input or for a send.
     pub(super) batch: RefCell<Batch<D>>,
     pub(super) budgets: Budgets,
-    /// The shares of the writes whose data was asked for, with their command identifiers.
+    /// The memory reserved for each write whose R2T was sent, with its command identifier.
     pub(super) shares: RefCell<Vec<(u16, Share)>>,
     /// The reader is starting a command, and sends its response if that is ready at once.
     pub(super) starting: Cell<bool>,
-    /// Since when what is being looked at waits for nobody but this target.
+    /// When the current input arrived, or when the reader last finished waiting for the host to accept output. Command latency is
+    /// measured from here.
     pub(super) received: Cell<Instant>,
-    /// When a silence ends the connection, and the value of `received` at its beginning.
+    /// The deadline of [`SILENCE_LIMIT`], and the value that `received` had when that deadline was set.
     silence: Cell<Option<(Instant, Instant)>>,
     /// There is something to send.
     pub(super) output: Signal,
     /// Output has been sent.
     pub(super) room: Signal,
-    /// The watcher should look again at what it waits for.
+    /// Wakes the watcher, so that it checks its timeouts and listeners again.
     pub(super) watched: Signal,
 }
 
@@ -241,7 +244,8 @@ impl<D: BlockDevice> Connection<D> {
         }
     }
 
-    /// Looks at the clock after a wait. What a daemon that was stopped finds in its sockets may have been given up long ago.
+    /// Checks the keep-alive time after each wait. If the daemon was suspended, the host may long since have given up the
+    /// commands that are still in the socket.
     fn wake(&self) -> Result<(), End> {
         self.received.set(Instant::now());
         match self.member.get() {
@@ -271,7 +275,7 @@ impl<D: BlockDevice> Connection<D> {
             if self.output_bytes() >= SEND_BYTES {
                 self.run_batch();
                 self.flush().await?;
-                // Only a host that does not read can stop the queue. A volume cannot.
+                // Receiving pauses only if the host does not read its responses, never because a volume is slow.
                 while self.output_bytes() > BUSY_LIMIT_BYTES {
                     self.room.wait().await;
                 }
@@ -385,11 +389,11 @@ impl<D: BlockDevice> Connection<D> {
         self.stream.flush(take, on_sent).await
     }
 
-    /// Watches the clock, and those who want the connection to end.
+    /// The watcher: handles timeouts, asynchronous events, and requests to end the connection.
     async fn watch(&self) -> End {
         let (login_until, mut grace_until) = (Instant::now() + LOGIN_LIMIT, None);
         loop {
-            // Listeners first, then a look, so that no call is missed.
+            // Register the listeners before checking their conditions, so that no notification is missed.
             let mut calls = Vec::new();
             let now = Instant::now();
             let deadline = if let Some(member) = self.member.get() {
@@ -418,7 +422,7 @@ impl<D: BlockDevice> Connection<D> {
         }
     }
 
-    /// Does what is due for a connected queue. Returns when to look again.
+    /// Handles the requests, events and timeouts of a connected queue. Returns the time of the next check.
     fn look_at(
         &self,
         member: &Member<D>,
@@ -453,7 +457,8 @@ impl<D: BlockDevice> Connection<D> {
         ))
     }
 
-    /// A host that has closed one queue and sends no data on another has given the controller up. Returns when to look again.
+    /// Ends the connection if the association is in doubt and requested write data has not arrived for [`SILENCE_LIMIT`]. Such a
+    /// host has given up the controller. Returns the time of the next check.
     fn check_silence(
         &self,
         association: &Association<D>,
@@ -475,7 +480,7 @@ impl<D: BlockDevice> Connection<D> {
         Ok(Some(until))
     }
 
-    /// The deadline for a first half that has just come.
+    /// The deadline for the second half of a fused pair whose first half has just arrived.
     pub(super) fn fused_deadline(&self) -> Instant {
         self.received.get() + FUSED_LIMIT
     }
@@ -502,7 +507,7 @@ impl<D: BlockDevice> Connection<D> {
             }
             None => {}
         }
-        // Only these two have something to tell the host.
+        // Only a protocol error and a refusal leave a last message for the host in the output.
         if matches!(end, End::Protocol(_) | End::Refused(_)) {
             let _ = reactor::timeout(LAST_SEND, self.flush()).await;
         }

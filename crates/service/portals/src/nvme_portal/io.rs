@@ -1,7 +1,7 @@
 //! The commands of an I/O queue, from their arrival to their completion.
 //!
-//! A command becomes a task when its capsule arrives, so that Preempt and Abort reaches it. It passes the gate only when all its
-//! data is here, so that no fence waits for its victim.
+//! A command becomes a task when its capsule arrives, so that Preempt and Abort can abort it. It passes the gate only when all
+//! its data has arrived, so that a fence never waits for data from the host that it fences.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -49,13 +49,14 @@ impl<D: BlockDevice> Ahead<D> {
     }
 }
 
-/// The tag of a task has the identifiers of both halves of a fused pair. For an ordinary command, they are the same.
+/// Packs the command identifiers of both halves of a fused pair into a task's tag. An ordinary command passes its identifier
+/// twice.
 fn tag_of(first: u16, second: u16) -> u32 {
     u32::from(first) | u32::from(first ^ second) << 16
 }
 
 fn ids_of(tag: u32) -> (u16, u16) {
-    // The two halves of the tag.
+    // The casts split the tag into its low and high 16 bits.
     let (first, difference) = (tag as u16, (tag >> 16) as u16);
     (first, first ^ difference)
 }
@@ -64,7 +65,7 @@ fn status_of(response: &Response) -> Status {
     Status::of_scsi(response.status, &response.sense)
 }
 
-/// Unlike a SCSI task, a command that was aborted gets a response.
+/// Converts a task's outcome to an NVMe completion. Unlike in SCSI, a command that was aborted gets a response.
 pub(super) fn completion_of(outcome: Outcome) -> Completion {
     match outcome {
         Outcome::Aborted => Status::PREEMPTED.into(),
@@ -75,7 +76,7 @@ pub(super) fn completion_of(outcome: Outcome) -> Completion {
     }
 }
 
-/// Makes a task of one CDB of a translation.
+/// Submits one CDB of a translated NVMe command as a task.
 pub(super) fn submit<D: BlockDevice>(
     session: &NexusSession<D>,
     tag: u32,
@@ -134,7 +135,7 @@ impl<D: BlockDevice> Connection<D> {
         }
     }
 
-    /// Fails a first half whose second one has not come.
+    /// Fails the first half of a fused pair whose second half has not arrived.
     pub(super) fn give_up_fused(&self) {
         self.fused_until.set(None);
         if let Some(id) = self.fuser.borrow_mut().give_up() {
@@ -167,7 +168,7 @@ impl<D: BlockDevice> Connection<D> {
                 let pending = Pending::Single(command, Payload::Blocks, task);
                 self.fetch_blocks(queue, lun, [(capsule, pending)]);
             }
-            // Keys and ranges are short. A fence must not wait for memory.
+            // Keys and range lists are short, and bypass the memory budget. A fence must not wait for memory.
             payload => self.fetch_for(queue, capsule, Pending::Single(command, payload, task)),
         }
         Ok(())
@@ -251,12 +252,13 @@ impl<D: BlockDevice> Connection<D> {
         }
     }
 
-    /// Runs a task and then those of `then`, with [`Connection::run_batch`] at the latest.
+    /// Runs `task`, and then the tasks in `then`. It either starts now, or joins the batch that [`Connection::run_batch`] runs.
     fn run(self: &Rc<Self>, queue: &IoQueue<D>, task: Task<D>, data: BytesMut, then: Vec<Task<D>>) {
         let since = self.received.get();
         task.begin(since);
         then.iter().for_each(|later| later.begin(since));
-        // See `Association::retire`. The connection is about to be closed.
+        // The fence orders `begin` before the check of the epoch: see `Association::retire`. If the epoch is over, the connection
+        // is about to be closed, and the command is dropped.
         fence(SeqCst);
         if queue.association.epoch() != Some(queue.epoch) {
             return;
@@ -313,7 +315,7 @@ impl<D: BlockDevice> Connection<D> {
         }
     }
 
-    /// Runs a command that has to wait. It goes on whatever becomes of the connection.
+    /// Runs a command that has to wait as a task of the reactor. The task continues even if the connection closes.
     pub(super) fn start(
         self: &Rc<Self>,
         mut task: Task<D>,
@@ -350,7 +352,8 @@ impl<D: BlockDevice> Connection<D> {
                 }
                 false => None,
             };
-            // The memory of a write that waits for space is counted elsewhere, so that other transfers can start.
+            // Called if a write has to wait for pool space. Its memory is counted elsewhere from then on, so its share is
+            // released for other transfers.
             let set_aside = || {
                 drop(share.take());
                 let (first, _) = ids_of(tag);
@@ -371,7 +374,7 @@ impl<D: BlockDevice> Connection<D> {
         self.starting.set(false);
     }
 
-    /// Answers a command from the keys, which may have to be read first.
+    /// Answers a command with a report of the volume's reservation keys, which may have to be read from disk first.
     pub(super) fn report_keys(
         self: &Rc<Self>,
         id: u16,
@@ -403,7 +406,7 @@ impl<D: BlockDevice> Connection<D> {
     }
 }
 
-/// The data of COMPARE AND WRITE.
+/// Concatenates both halves of a fused pair, as SCSI's COMPARE AND WRITE expects its data.
 fn joined(compare: &[u8], write: &[u8]) -> BytesMut {
     let mut both = buffers::with_capacity(compare.len() + write.len());
     both.extend_from_slice(compare);

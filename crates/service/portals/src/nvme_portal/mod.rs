@@ -29,7 +29,8 @@ use crate::leased::Incoming;
 pub struct NvmePortal {
     /// The bound address, with its real port.
     pub address: SocketAddr,
-    /// The port identifier. Those up to [`api::defaults::NVME_PORTALS_MAX`] belong to the servers, and as many more to the pool.
+    /// The port identifier. Identifiers up to [`api::defaults::NVME_PORTALS_MAX`] are for the servers' own portals. The same
+    /// number of higher ones are for pool addresses.
     pub id: u16,
 }
 

@@ -16,8 +16,8 @@ use super::association::Association;
 use super::{NvmeConfig, NvmePortal};
 use crate::tenants::Tenants;
 
-/// The controller identifiers of one portal. Linux rejects a controller whose identifier another of its paths still has, also
-/// from before a restart, so no two portals have an identifier in common.
+/// The number of controller identifiers for each portal. No two portals share an identifier, because Linux rejects a controller
+/// whose identifier is still used by another of its paths, even one from before a restart.
 const CONTROLLERS_PER_PORTAL: u16 = 0xffef / (2 * api::defaults::NVME_PORTALS_MAX);
 
 pub(crate) struct Subsystem<D: BlockDevice> {
@@ -28,7 +28,7 @@ pub(crate) struct Subsystem<D: BlockDevice> {
     pub(super) portals: Mutex<BTreeMap<u16, NvmePortal>>,
     /// By host NQN; `None` while no authentication is required.
     accounts: Mutex<Option<HashMap<String, Account>>>,
-    /// By controller identifier. One is free again when the last queue of its association has gone.
+    /// By controller identifier. An identifier becomes free when the last queue of its association has gone.
     associations: Mutex<HashMap<u16, Weak<Association<D>>>>,
     /// I/O queues that have ended, and whose commands may still be at a device.
     retired: Mutex<Vec<Arc<NexusSession<D>>>>,
@@ -43,12 +43,12 @@ pub(crate) struct Subsystem<D: BlockDevice> {
 /// A queue whose running commands a later command of the same host must not overtake.
 pub(super) struct Predecessor<D: BlockDevice> {
     queue: Arc<NexusSession<D>>,
-    /// Its association and epoch, if it is only in doubt.
+    /// The queue's association and epoch, if the association is in doubt. `None` for a retired queue.
     doubt: Option<(Arc<Association<D>>, u32)>,
 }
 
 impl<D: BlockDevice> Predecessor<D> {
-    /// Waits until those commands have ended, or until the host has shown that it has not given them up.
+    /// Waits until the queue's running commands have ended, or until the host has shown that it still uses the queue.
     pub(super) async fn out_of_the_way(&self, task: &Task<D>) {
         let finished = self.queue.finished_running(task);
         match &self.doubt {
@@ -89,7 +89,7 @@ impl<D: BlockDevice> Subsystem<D> {
         subsystem
     }
 
-    /// With any account, also one for iSCSI, every host must authenticate.
+    /// Sets the provider's accounts. If there is any account, even one for iSCSI, every host must authenticate.
     pub(crate) fn set_accounts(&self, accounts: Option<&Accounts>) {
         *self.accounts.lock() = accounts.map(crate::tenants::hosts_of);
     }
@@ -122,7 +122,7 @@ impl<D: BlockDevice> Subsystem<D> {
             .filter_map(|offset| first.checked_add(offset))
             .find(|id| !all.contains_key(id))?;
         let association = Arc::new(new(id));
-        // Under the lock, so a later change finds the association.
+        // Read the generation under the lock, so that any later change of it finds the new association.
         let generation = self.generation.load(SeqCst);
         association.controller.lock().discovery_changed(generation);
         all.insert(id, Arc::downgrade(&association));
@@ -153,7 +153,7 @@ impl<D: BlockDevice> Subsystem<D> {
         self.all().iter().any(|other| other.is_sibling_of(of))
     }
 
-    /// The host has closed an idle queue of this association.
+    /// Puts an association in doubt, because the host has closed one of its idle queues.
     pub(super) fn doubt(&self, association: &Arc<Association<D>>) {
         association.set_in_doubt(true);
         let mut doubtful = self.doubtful.lock();
@@ -198,12 +198,12 @@ impl<D: BlockDevice> Subsystem<D> {
         }
     }
 
-    /// The portals have changed.
+    /// Tells all discovery controllers that the portals have changed.
     pub(crate) fn discovery_changed_for_all(&self) {
         self.discovery_changed(|_| true);
     }
 
-    /// Discovery reports a tenant's subsystem to the tenant's addresses.
+    /// Tells a discovery controller if its host's address now belongs to other tenants, and so discovers other subsystems.
     pub(crate) fn tenants_changed(&self, before: &Tenants, now: &Tenants) {
         if !before.addresses().eq(now.addresses()) {
             self.discovery_changed(|host| !before.at(host.peer).eq(now.at(host.peer)));
@@ -217,7 +217,7 @@ impl<D: BlockDevice> Subsystem<D> {
         self.has_retired.store(!retired.is_empty(), SeqCst);
     }
 
-    /// A retired queue has no commands any more.
+    /// Removes a retired queue whose commands have all ended.
     pub(super) fn forget(&self, queue: &NexusSession<D>) {
         let mut retired = self.retired.lock();
         retired.retain(|other| other.id() != queue.id());
@@ -228,7 +228,8 @@ impl<D: BlockDevice> Subsystem<D> {
     /// sends these commands again, and then newer ones, which the old ones must not overwrite.
     pub(super) fn predecessors(&self, of: &Association<D>, task: &Task<D>) -> Vec<Predecessor<D>> {
         let (lun, mut found) = (task.lun(), Vec::new());
-        // These come first, because a queue moves from them to the retired ones.
+        // Check the queues in doubt first. A queue can move from that list to the retired one, and would be missed in the other
+        // order.
         if self.has_doubtful.load(SeqCst) && task.data_in_bytes() == 0 {
             found = self.doubtful_predecessors(of, lun);
         }

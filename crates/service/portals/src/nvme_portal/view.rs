@@ -43,7 +43,8 @@ impl<D: BlockDevice> Subsystem for View<'_, D> {
 
     fn namespace(&self, lun: u16) -> Option<Namespace> {
         let session = self.session?;
-        // Linux sends nothing else to a disk that is mounted but idle. This makes the host a user of the volume.
+        // Called for its side effect: it makes the host a user of the volume. Linux sends no command other than Identify for a
+        // disk that is mounted but idle.
         session.block_bytes(lun);
         let Description {
             record,

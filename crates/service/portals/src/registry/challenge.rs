@@ -20,9 +20,9 @@ use super::Entry;
 #[derive(Debug, Default)]
 pub(crate) struct Challenges {
     asked: Progress,
-    /// The session starts no command until it has answered.
+    /// Up to which challenge the session has begun to hold its commands back. It holds them until the initiator answers.
     pub(crate) held: Progress,
-    /// The initiator has answered.
+    /// Up to which challenge the initiator has answered.
     pub(crate) answered: Progress,
 }
 
@@ -34,7 +34,7 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// All challenges up to `number` have reached it.
+    /// Records that all challenges up to `number` have reached this stage.
     pub(crate) fn advance(&self, number: u64) {
         self.number.fetch_max(number, SeqCst);
         self.changed.notify(usize::MAX);
@@ -70,9 +70,9 @@ impl Challenges {
 /// Which commands wait for a [`Predecessor`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Delays {
-    /// After a login.
+    /// All commands wait. This applies after a login.
     AllCommands,
-    /// After a change of the path.
+    /// Only writes wait. This applies after the guest has changed its path.
     Writes,
 }
 
@@ -102,7 +102,7 @@ impl<D: BlockDevice> Predecessor<D> {
         })
     }
 
-    /// Waits until it starts no more commands without an answer.
+    /// Waits until the older session holds its new commands back, pending its initiator's answer.
     pub(crate) async fn held(&self) {
         self.entry.challenges.held.reached(self.number).await;
     }
@@ -114,7 +114,8 @@ impl<D: BlockDevice> Predecessor<D> {
             || !challenges.answered.has(self.number) && self.session.is_running(None)
     }
 
-    /// Waits until it has answered, or runs no command that `task` must not overtake.
+    /// Waits until the older session's initiator has answered, or until that session runs no command that `task` must not
+    /// overtake.
     pub(crate) async fn out_of_the_way(&self, task: &Task<D>) {
         if self.delays == Delays::Writes && !task.may_write() {
             return;

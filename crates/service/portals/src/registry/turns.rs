@@ -1,8 +1,8 @@
 //! Which iSCSI sessions of a guest may carry writes that it has since repeated through another server.
 //!
-//! Sessions of one initiator at different servers are *rivals*. A session that begins to write takes the turn, and its rivals are
-//! *overtaken* until they write again. The flags change only under the lock of the registry. A session that keeps writing only
-//! reads its own.
+//! Sessions of one initiator at different servers are *rivals*. A session that begins to write *takes the turn*, and its rivals
+//! are *overtaken* until they write again. The flags change only under the lock of the registry. A session that keeps writing
+//! only reads its own flags, and takes no lock.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -11,13 +11,14 @@ use std::time::{Duration, Instant};
 
 use super::{Entry, Registry, SessionInfo, Sessions};
 
-/// How long after a ping its answer proves that the guest uses the path. A guest waits at least 3 s before it gives a path up.
+/// For this long after a ping was sent, its answer proves that the guest uses the path. A guest waits at least 3 s before it
+/// gives up a path.
 const PROOF_LASTS: Duration = Duration::from_secs(2);
 
 /// The state of one session.
 #[derive(Default)]
 pub(crate) struct Turn {
-    /// A rival may not know that this session writes.
+    /// Set if a rival has logged in or taken the turn since this session last took it.
     is_contested: AtomicBool,
     is_overtaken: AtomicBool,
 }
@@ -59,7 +60,7 @@ impl Sessions {
             .collect()
     }
 
-    /// A login counts as a change of the path.
+    /// Makes a new session and its rivals take the turn before their next write, because a login counts as a change of path.
     pub(super) fn contest_turn(&self, new: &Entry) {
         for rival in self.rivals(new) {
             rival.turn.is_contested.store(true, SeqCst);

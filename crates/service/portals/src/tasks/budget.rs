@@ -1,7 +1,7 @@
 //! Limits the memory of a connection's commands, so that no volume holds up another.
 //!
-//! All volumes share one limit. A volume whose disk hangs soon has all of it, so every volume may also use a small reserve beyond
-//! the limit. A command that does not fit waits without a buffer, and the connection keeps receiving.
+//! All volumes of a connection share one limit. A volume whose disk hangs soon uses all of it, so every volume may also use a
+//! small reserve beyond the limit. A command that does not fit waits without a buffer, and the connection keeps receiving.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -13,15 +13,15 @@ use logical_unit::Task;
 
 use crate::memory::{SMALL_COMMAND_BYTES, SMALL_TRANSFERS_BYTES};
 
-/// A volume that has less than this may start another command although the limit is reached.
+/// A volume whose commands use less memory than this may start another command even if the limit is reached.
 const RESERVE_BYTES: usize = 2 << 20;
-/// The reserves end when all commands together have this many times the limit.
+/// No reserve is granted once all commands together use this multiple of the limit.
 const LIMITS_MAX: usize = 4;
 /// Reads up to this length are not counted. The number of commands in a connection limits their memory.
 const SMALL_READ_BYTES: usize = 128 << 10;
-/// The limit for the tasks that a rate limit has released.
+/// The memory limit for running tasks that have passed a rate limit.
 const RELEASED_MAX_BYTES: usize = 16 << 20;
-/// The least that a released task counts as. So 128 of them run at once, as without a rate limit.
+/// The minimum size that a task counts as after passing a rate limit. So at most 128 run at once, as without a rate limit.
 const TASK_BYTES: usize = RELEASED_MAX_BYTES / 128;
 
 #[derive(Default)]
@@ -44,11 +44,11 @@ impl Total {
 struct Volume {
     bytes: Cell<usize>,
     waiters: Cell<usize>,
-    /// Held by the command that is next.
+    /// Orders the waiting commands. The first one in line holds the lock.
     queue: async_lock::Mutex<()>,
 }
 
-/// The bytes that a command counts as, until this is dropped.
+/// A command's part of a budget. Dropping it returns the bytes.
 pub(crate) struct Share {
     total: Rc<Total>,
     volume: Rc<Volume>,
@@ -79,7 +79,7 @@ impl Drop for Counted<'_> {
     }
 }
 
-/// One limit. The output that the connection has not sent counts against it too.
+/// One memory limit of a connection. The connection's unsent output counts against it too.
 pub(crate) struct Budget {
     limit_bytes: usize,
     /// The connection has [small buffers](crate::memory). That lowers the limit, but as many volumes as before get a reserve.
@@ -104,7 +104,7 @@ impl Budget {
     }
 
     fn share(&self, volume: &Rc<Volume>, bytes: usize, output_bytes: usize) -> Option<Share> {
-        // An initiator may expect more than any command returns.
+        // Cap the size at the limit, because an initiator may announce a larger transfer than any command returns.
         let (bytes, total_bytes) = (bytes.min(self.limit_bytes), self.total.bytes.get());
         let limit_bytes = match self.is_small.get() {
             true => SMALL_TRANSFERS_BYTES,
@@ -158,8 +158,8 @@ impl Budget {
 pub(crate) struct Budgets {
     /// For large reads, and for the writes whose data an NVMe queue asks for.
     pub(crate) transfers: Budget,
-    /// For the tasks that a rate limit has released. Without it, a fence would have to drain a whole backlog, and all its reads
-    /// would take their buffers at once.
+    /// For the tasks that have passed a rate limit. Without this budget, a fence would have to drain a whole backlog, and all
+    /// reads of that backlog would allocate their buffers at once.
     released: Budget,
 }
 
@@ -178,7 +178,7 @@ impl Budgets {
         self.released.is_small.set(true);
     }
 
-    /// The connection has sent output.
+    /// Wakes the waiting commands after output was sent, because they may fit now.
     #[inline]
     pub(crate) fn output_sent(&self) {
         self.transfers.total.wake();
@@ -206,8 +206,8 @@ impl Budgets {
 
     /// Waits for the rate limits if the task `is_limited`, and then for memory. Commands on reservations wait for neither.
     ///
-    /// A task takes its share only when its task attribute lets it start. Otherwise it could keep memory from a task that it
-    /// waits for.
+    /// A task takes its share only when its task attribute lets it start. Otherwise it could hold memory that an earlier task
+    /// needs, while it waits for that task.
     pub(crate) async fn wait<D: BlockDevice>(
         &self,
         task: &mut Task<D>,

@@ -22,7 +22,7 @@ impl<D: BlockDevice> Connection<D> {
         let nexus = session.as_ref().and_then(|session| session.nexus.as_ref());
         let itt = command.itt;
         let (Some(nexus), Some(attribute)) = (nexus, command.attribute) else {
-            // A discovery session has no commands (the computer rejects them), and attributes 5 to 7 mean nothing.
+            // A discovery session has no commands (the state machine rejects them), and task attributes 5 to 7 are reserved.
             let sense =
                 scsi::Sense::illegal_request(scsi::sense::AdditionalSense::INVALID_MESSAGE_ERROR);
             let sense = sense.encode(scsi::sense::SenseFormat::Fixed);
@@ -56,7 +56,7 @@ impl<D: BlockDevice> Connection<D> {
         }
     }
 
-    /// Tells the event log what the answer withholds, which says no more than that there is nothing.
+    /// Logs an event if the command was refused for lack of a grant. The initiator itself is only told that nothing is there.
     fn look_for_withheld(
         &self,
         node: &logical_unit::TargetNode<D>,
@@ -77,7 +77,7 @@ impl<D: BlockDevice> Connection<D> {
         }
     }
 
-    /// Runs a command, with [`Connection::run_batch`] at the latest.
+    /// Starts a command now, or adds it to the batch that [`Connection::run_batch`] runs.
     pub(super) fn run(self: &Rc<Self>, task: Task<D>, data: BytesMut) {
         let change = self.path_change(&task);
         if self.has_predecessors() || change.is_some() || !self.budgets.allows_batch(&task) {
@@ -101,7 +101,7 @@ impl<D: BlockDevice> Connection<D> {
         }
     }
 
-    /// Makes a task of the reactor of a command that has to wait. It goes on whatever becomes of the connection.
+    /// Runs a command that has to wait as a task of the reactor. The task continues even if the connection closes.
     fn start(self: &Rc<Self>, mut task: Task<D>, data: BytesMut, change: Option<PathChange<D>>) {
         let (itt, received) = (task.tag(), self.received.get());
         let serial = self.next_serial.get();
@@ -174,7 +174,7 @@ impl<D: BlockDevice> Connection<D> {
     }
 
     fn respond(&self, itt: u32, response: ScsiResponse) {
-        // A task that is gone was ended by the computer itself, which has answered it.
+        // If the task is gone, the state machine has already ended it and sent a response.
         let _ = self.machine.borrow_mut().respond(itt, response);
     }
 

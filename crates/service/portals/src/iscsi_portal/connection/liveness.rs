@@ -11,11 +11,12 @@ use super::{Connection, Session};
 use crate::iscsi_portal::login;
 use crate::registry::challenge::Delays;
 
-/// Its operation code. Guests check their idle paths with it.
+/// The operation code of TEST UNIT READY. Guests check their idle paths with this command.
 const TEST_UNIT_READY: u8 = 0;
 
 impl<D: BlockDevice> Connection<D> {
-    /// Takes note of what the bytes that have just arrived say about the initiator.
+    /// Updates the initiator's liveness after bytes have arrived: the time, any answer to a challenge, and whether it pings like
+    /// QEMU.
     pub(super) fn note_liveness(&self) {
         self.note_answer();
         if let Some(session) = &*self.session.borrow() {
@@ -26,7 +27,7 @@ impl<D: BlockDevice> Connection<D> {
             if let Some(session) = &*self.session.borrow() {
                 session.entry.is_qemu.store(true, Relaxed);
             }
-            // Its time limit is shorter from now on.
+            // A QEMU session has a shorter timeout, so the watcher must recompute its deadline.
             self.watched.call();
         }
     }
@@ -95,8 +96,8 @@ impl<D: BlockDevice> Connection<D> {
         }
     }
 
-    /// What a write has to wait for because the guest has used another path before. Its sessions at other servers become
-    /// predecessors, because it may have given their commands up.
+    /// Returns the ended tunnels that a write must wait for, if the guest has used another path before. It also challenges the
+    /// guest's sessions at other servers and adds them to the predecessors, because the guest may have given up their commands.
     pub(super) fn path_change(
         &self,
         task: &logical_unit::Task<D>,
@@ -119,7 +120,7 @@ impl<D: BlockDevice> Connection<D> {
         path.ended_tunnels(task)
     }
 
-    /// Whether a command may have to wait for an older session. Those that are out of the way are forgotten.
+    /// Whether a command may have to wait for an older session. Drops the predecessors whose commands can no longer overtake it.
     pub(super) fn has_predecessors(&self) -> bool {
         let mut predecessors = self.predecessors.borrow_mut();
         predecessors.retain(|predecessor| predecessor.may_overtake());

@@ -13,7 +13,7 @@ use crate::RefusedLogin;
 use crate::iscsi_portal::login;
 
 impl<D: BlockDevice> Connection<D> {
-    /// Records a login that the protocol computer refused by itself; [`login`](Self::login) records the others.
+    /// Records a login that the protocol's state machine refused by itself; [`login`](Self::login) records the others.
     pub(super) fn login_refused(&self, reason: &CloseReason) {
         let machine = self.machine.borrow();
         match reason {
@@ -111,7 +111,7 @@ impl<D: BlockDevice> Connection<D> {
         session.path.iter().for_each(crate::paths::Path::end);
         let service = self.service.clone();
         let why = why.to_owned();
-        // A task of its own: it must come to its end even when this connection's task does not wait for it.
+        // Run this as a separate task, so that it completes even if the connection's task is cancelled.
         let ended = spawn_local(async move {
             if let Some(nexus) = &session.nexus {
                 nexus.detach(reason).await;
