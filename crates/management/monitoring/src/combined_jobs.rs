@@ -21,20 +21,22 @@ pub fn combined_name(job: &Job) -> Option<&str> {
     device_of(job).map(String::as_str).or(of_slab)
 }
 
-/// Whether a command starts all parts at once. Their result may be asked for after they have ended.
+/// Whether jobs of this kind are all started at once by an operator's command. Their result may be asked for after they have
+/// ended.
 pub fn is_requested(kind: JobKind) -> bool {
     matches!(kind, JobKind::Replace | JobKind::Evacuate)
 }
 
-/// Remembers the parts that have ended, so that the percentage does not fall. After a restart it counts what is left.
+/// Remembers the parts of each combined job that have ended, so that its percentage does not fall. After a restart, only the
+/// remaining parts count.
 #[derive(Debug, Default)]
 pub struct CombinedJobs {
-    /// By name and kind, the size of each part by its ID.
+    /// For each combined job, by name and kind: the size of each part in bytes, by the part's job ID.
     parts: BTreeMap<(String, JobKind), BTreeMap<String, u64>>,
 }
 
 impl CombinedJobs {
-    /// Notes the jobs that a command has started for a device. They take the place of what an earlier command had started.
+    /// Records the jobs that a command has started for a device. They replace those of an earlier command.
     pub fn begin(&mut self, device: &str, kind: JobKind, jobs: &[Job]) {
         self.parts
             .retain(|(name, kind), _| name != device || !is_requested(*kind));
@@ -51,7 +53,7 @@ impl CombinedJobs {
             .collect()
     }
 
-    /// Takes all current jobs. Returns the combined ones, and then those that are a part of none.
+    /// Takes all current jobs. Returns the combined jobs, followed by the jobs that belong to no combined job.
     pub fn combine(&mut self, jobs: Vec<Job>) -> Vec<Job> {
         let (mut groups, mut single) = (BTreeMap::<_, Vec<Job>>::new(), Vec::new());
         for job in jobs {
@@ -64,7 +66,7 @@ impl CombinedJobs {
             .retain(|key, _| is_requested(key.1) || groups.contains_key(key));
         let combined = groups.into_iter().map(|((name, kind), parts)| {
             let sizes = self.parts.entry((name.clone(), kind)).or_default();
-            // The daemon evacuates a failing disk without a command.
+            // If no part is known, this is a new run: the daemon evacuates a failing disk without a call of `begin`.
             if is_requested(kind) && parts.iter().all(|it| !sizes.contains_key(&it.id)) {
                 sizes.clear();
             }
@@ -75,7 +77,7 @@ impl CombinedJobs {
     }
 }
 
-/// One job for `parts`, which are what is left of `total_bytes`.
+/// Builds the combined job. `parts` are the parts that have not ended, and `total_bytes` is the size of all parts.
 fn sum(name: &str, kind: JobKind, parts: &[Job], total_bytes: u64) -> Job {
     use JobStatus::{Paused, Queued, Running, Stalled};
     let left_bytes: u64 = parts
@@ -88,7 +90,7 @@ fn sum(name: &str, kind: JobKind, parts: &[Job], total_bytes: u64) -> Job {
         total_bytes.saturating_sub(left_bytes),
         total_bytes,
     );
-    // The whole cannot end while one part is stalled or paused.
+    // The combined job cannot end while one part is stalled or paused, so those states take precedence.
     let mut states = [Stalled, Paused, Running, Queued].into_iter();
     if let Some(first) = states.find_map(|state| parts.iter().find(|it| it.state == state)) {
         job.state = first.state;

@@ -1,5 +1,5 @@
-//! The objects of the overview, each with the version at which it last changed. A reader is sent only what is newer than its
-//! cursor.
+//! The change feed of the web UI's overview. It stores each object with the version at which the object last changed. A reader is
+//! sent only what is newer than its cursor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use api::model::{Domain, Overview, Session, Summary, VolumeSummary};
 use uuid::Uuid;
 
-/// How many removals are kept. When there are more, every reader starts again.
+/// How many removed objects are remembered. Beyond that, all cursors become invalid, and every reader gets the full state again.
 const REMOVED_MAX: usize = 4096;
 
 const SUMMARY: &str = "summary";
@@ -20,12 +20,12 @@ enum Item {
     Session(Box<Session>),
 }
 
-/// The state of one audience: the provider, or a tenant. Its cursors tell nothing about another feed.
+/// The feed for one audience: the provider, or one tenant. Its cursors reveal nothing about other feeds.
 #[derive(Debug)]
 pub struct Feed {
     id: Uuid,
     version: u64,
-    /// `None` is a removal.
+    /// Each object by key, with the version of its last change. `None` marks an object that was removed.
     items: BTreeMap<String, (u64, Option<Item>)>,
     by_version: BTreeMap<u64, String>,
     removed: usize,
@@ -65,7 +65,8 @@ impl Feed {
         }
     }
 
-    /// Takes changes over. Objects whose keys begin with one of `whole` are removed unless they are among the changes.
+    /// Applies `changes`. For each key prefix in `whole`, `changes` is the complete list, so other objects with that prefix are
+    /// removed.
     pub fn apply(&mut self, changes: Overview, whole: &[&str]) {
         let volumes = changes
             .volumes
@@ -100,7 +101,7 @@ impl Feed {
         }
     }
 
-    /// What has changed since `cursor`, or everything.
+    /// The changes since `cursor`. Returns the full state if the cursor is missing or no longer valid.
     pub fn since(&self, cursor: Option<&str>, events: u64) -> Overview {
         let prefix = format!("{}.", self.id.simple());
         let seen = cursor
@@ -130,19 +131,19 @@ impl Feed {
     }
 }
 
-/// Repeats work the more rarely the longer it takes.
+/// Limits how often periodic work runs: the longer a run takes, the longer the pause before the next one.
 #[derive(Debug, Default)]
 pub struct Pace(Option<Instant>);
 
 impl Pace {
-    /// The work takes at most this share of the time.
+    /// The pause is this many times the duration of the work, so the work takes about 0.5% of the time at most.
     const SHARE: u32 = 200;
-    /// But it is never put off for longer than this.
+    /// The longest pause.
     const REST_MAX: Duration = Duration::from_secs(10);
-    /// Work that is no longer than this is repeated every time.
+    /// This much of each run's duration is not counted, so shorter work runs at every call.
     const CHEAP: Duration = Duration::from_millis(5);
 
-    /// Does `work` if it is due, or if there is `news`.
+    /// Runs `work` if the pause is over, or if `news` is set.
     pub fn run<T>(&mut self, news: bool, work: impl FnOnce() -> T) -> Option<T> {
         let begun = Instant::now();
         (news || self.0.is_none_or(|due| due <= begun)).then(|| {

@@ -1,4 +1,4 @@
-//! Who may use a volume now, from the state that its gates enforce.
+//! Reports which initiators may use a volume now, from the reservation state that its gates enforce.
 
 use std::collections::BTreeMap;
 
@@ -69,7 +69,7 @@ pub fn describe<D: BlockDevice>(unit: &LogicalUnit<D>) -> Fencing {
     fencing
 }
 
-/// A volume in a list. `unit` is its logical unit, if it has one.
+/// Builds a volume's entry for lists. `unit` is its logical unit, if it has one.
 pub fn summarize<D: BlockDevice>(volume: Volume, unit: Option<&LogicalUnit<D>>) -> VolumeSummary {
     let all = unit.map(|unit| state(unit).initiators).unwrap_or_default();
     let names = |is: fn(&FencingInitiator) -> bool| -> Vec<String> {

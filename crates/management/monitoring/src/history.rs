@@ -16,10 +16,12 @@ use uuid::Uuid;
 /// How often the counters are read.
 pub const PERIOD: Duration = Duration::from_secs(10);
 
-/// For the recent past and for the day: the samples in an interval, and the intervals that are kept.
+/// The two resolutions: the last 15 minutes, and the last day. Each is the number of samples in an interval, and the number of
+/// intervals that are kept.
 const SCALES: [(u32, u32); 2] = [(1, 90), (30, 288)];
 
-/// Reads, writes, their bytes, their nanoseconds, and conflicts.
+/// In this order: reads, writes, bytes read, bytes written, total read time (ns), total write time (ns), and reservation
+/// conflicts.
 type Counts<T> = [T; 7];
 
 fn counts(figures: &Figures) -> Counts<u64> {
@@ -35,7 +37,7 @@ fn counts(figures: &Figures) -> Counts<u64> {
     ]
 }
 
-/// For each scale, the intervals that had I/O, by their numbers.
+/// The history of one volume or device. For each of [`SCALES`], it has the intervals that had I/O, each with its number.
 #[derive(Debug, Default)]
 struct Series {
     last: Counts<u64>,
@@ -43,7 +45,7 @@ struct Series {
 }
 
 impl Series {
-    /// What was done since the last reading. Counters start at zero again when a volume is served again.
+    /// Returns the increase of the counters since the last reading. Counters restart from zero when a volume is served again.
     fn advance(&mut self, now: Counts<u64>) -> Counts<f32> {
         let last = std::mem::replace(&mut self.last, now);
         let is_new = last.iter().zip(now).any(|(last, now)| now < *last);
@@ -85,14 +87,14 @@ fn add(sum: &mut Counts<f32>, more: &Counts<f32>) {
 struct Kept {
     /// How many periods have ended.
     samples: u32,
-    /// Volumes and devices.
+    /// The history of each volume and device, by UUID.
     series: HashMap<Uuid, Series>,
     all_volumes: Series,
-    /// The volumes that had users at the last sample.
+    /// The LUNs of the volumes that had users at the last sample.
     in_use: BTreeSet<u16>,
 }
 
-/// The history of a daemon.
+/// The I/O history of a daemon's volumes and devices.
 #[derive(Debug)]
 pub struct History {
     begun: Instant,
@@ -101,7 +103,8 @@ pub struct History {
 }
 
 impl History {
-    /// `changed` must be older than the first session.
+    /// Creates an empty history. `changed` must have been created before the first session, so that it reports every volume in
+    /// use.
     pub fn new(changed: ChangedUnits) -> Self {
         Self {
             begun: Instant::now(),
@@ -115,7 +118,8 @@ impl History {
         (PERIOD * (self.kept.lock().samples + 1)).saturating_sub(self.begun.elapsed())
     }
 
-    /// Reads the counters of the volumes that have or had users. `exists` tells which series are still needed.
+    /// Samples the counters of `devices`, and of the volumes that have had users since the last sample. `exists` says whether a
+    /// volume still exists; the history of the others is dropped.
     pub fn sample<D: BlockDevice>(
         &self,
         target: &Target<D>,
@@ -131,7 +135,7 @@ impl History {
             let Some(unit) = target.logical_unit(*number) else {
                 return false;
             };
-            // Before the counters are read: a user that leaves meanwhile is reported again.
+            // Check for users before reading the counters. If a user leaves in between, the volume is sampled once more.
             let is_used = !unit.standings().is_empty();
             let mut figures = Figures::default();
             unit.usage()
@@ -157,7 +161,8 @@ impl History {
         }
     }
 
-    /// The sum of these volumes or devices, or else of all volumes.
+    /// The summed history of the volumes or devices in `which`, or of all volumes for `None`. It covers the last 15 minutes if
+    /// `recent` is set, and otherwise the last day.
     pub fn of(&self, which: Option<&[Uuid]>, recent: bool) -> model::History {
         let kept = self.kept.lock();
         let series = match which {
@@ -180,7 +185,8 @@ impl History {
     }
 }
 
-/// The number of the first interval, and the averages. The last interval may have only begun.
+/// Sums `series` at one of [`SCALES`], after `ended` periods. Returns the number of the first interval, and the averages of each
+/// interval. The last interval may be incomplete.
 fn points(series: &[&Series], scale: usize, ended: u32) -> (u32, Vec<HistoryPoint>) {
     let (samples, kept) = SCALES[scale];
     let end = ended.div_ceil(samples);

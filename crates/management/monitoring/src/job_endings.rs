@@ -1,4 +1,4 @@
-//! How the last jobs ended, for those who wait for them.
+//! The outcomes of recently ended jobs, for commands such as `job wait`.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,7 +7,7 @@ use api::model::{JobEnd, JobKind, JobOutcome};
 use api::protocol::JobChoice;
 use uuid::Uuid;
 
-/// How many are remembered.
+/// How many ended jobs are remembered.
 const REMEMBERED: usize = 1024;
 
 /// How a job ended.
@@ -26,22 +26,22 @@ pub enum Ending {
 /// A job that has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ended {
-    /// Its identity.
+    /// The job's ID.
     pub id: Uuid,
-    /// The name that its volume has; empty when that was deleted since.
+    /// The current name of the job's volume. Empty if the volume was deleted since.
     pub volume: String,
-    /// What it was.
+    /// The kind of job.
     pub job: JobKind,
     /// How it ended.
     pub ending: Ending,
 }
 
-/// The last endings.
+/// The most recently ended jobs, the oldest first.
 #[derive(Debug, Default)]
 pub struct Endings(Mutex<VecDeque<Ended>>);
 
 impl Endings {
-    /// A job has ended.
+    /// Records that a job has ended.
     pub fn note(&self, ended: Ended) {
         let mut endings = self.lock();
         if endings.len() >= REMEMBERED {
@@ -50,7 +50,7 @@ impl Endings {
         endings.push_back(ended);
     }
 
-    /// How the job `id` ended, if it has, and not too long ago.
+    /// How the job `id` ended. `None` if it has not ended, or is no longer remembered.
     pub fn of(&self, id: Uuid) -> Option<Ended> {
         self.lock()
             .iter()
@@ -68,7 +68,7 @@ impl Endings {
         found.min_by_key(|ended| !ended.job.is_awaited()).cloned()
     }
 
-    /// The volume `old` has another name now; an empty one when it is gone.
+    /// Records that the volume `old` was renamed to `new`. An empty `new` means that it was deleted.
     pub fn renamed(&self, old: &str, new: &str) {
         for ended in self.lock().iter_mut().filter(|ended| ended.volume == old) {
             new.clone_into(&mut ended.volume);

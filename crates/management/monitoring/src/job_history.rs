@@ -138,7 +138,7 @@ impl History {
         to: Vec<String>,
     ) {
         let key = (volume, kind);
-        // Only sends overlap on one volume. Then it is not known which of them ends.
+        // Only send jobs can overlap on one volume. An end cannot be matched with its start then, so no start time is shown.
         let overlaps = kind == JobKind::Send && self.started.contains_key(&key);
         let time = (!overlaps).then_some(time);
         self.started.insert(key, Start { time, device, to });

@@ -1,17 +1,17 @@
-//! How fast jobs are, from how far they were at a few moments.
+//! Estimates the speed of jobs from samples of their progress.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use uuid::Uuid;
 
-/// How much of the past counts.
+/// The rate is averaged over this much time.
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// Over less time than this nothing can be said.
+/// No rate is reported until the samples span this much time.
 const LEAST: Duration = Duration::from_secs(1);
 
-/// How far jobs were of late, by their identities.
+/// The recent progress samples of each job, by job ID.
 #[derive(Debug, Default)]
 pub struct Rates {
     seen: HashMap<Uuid, VecDeque<(Duration, u64)>>,
@@ -22,11 +22,11 @@ impl Rates {
     pub fn note(&mut self, job: Uuid, now: Duration, done_bytes: u64) {
         let seen = self.seen.entry(job).or_default();
         if seen.back().is_some_and(|(_, last)| *last > done_bytes) {
-            // There is more to do than there was: what was measured before says nothing.
+            // The progress has gone backwards, so the earlier samples are useless.
             seen.clear();
         }
         seen.push_back((now, done_bytes));
-        // One that is older than the window stays, so that all of the window is covered.
+        // Keep one sample that is older than the window, so that the samples cover the whole window.
         while seen
             .get(1)
             .is_some_and(|(time, _)| now.saturating_sub(*time) > WINDOW)
@@ -35,7 +35,7 @@ impl Rates {
         }
     }
 
-    /// Forgets all jobs for which `lives` says no.
+    /// Forgets the jobs for which `lives` returns false.
     pub fn retain(&mut self, lives: impl Fn(Uuid) -> bool) {
         self.seen.retain(|job, _| lives(*job));
     }

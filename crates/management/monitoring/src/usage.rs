@@ -1,4 +1,4 @@
-//! What the counters of volumes and devices say, at one moment and between two.
+//! Samples of the I/O counters of volumes and devices, and the load between two samples.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,33 +11,33 @@ use logical_unit::Usage;
 use uuid::Uuid;
 use volume_manager::pool::DeviceUsage;
 
-/// What initiators that have left long ago are called together.
+/// The name under which the counters of all initiators that left long ago are combined.
 const OTHERS: &str = "others";
 
-/// What all counters say at one moment.
+/// The I/O counters of all volumes and devices at one moment.
 #[derive(Clone, Debug)]
 pub struct Sample {
-    /// When.
+    /// When the sample was taken.
     pub at: Instant,
     /// The volumes that are served.
     pub volumes: BTreeMap<Uuid, VolumeUsage>,
-    /// The devices that are there, by name.
+    /// The open devices, sorted by name.
     pub devices: Vec<DeviceUsage>,
 }
 
-/// What is done with a volume.
+/// The I/O counters of one volume.
 #[derive(Clone, Debug)]
 pub struct VolumeUsage {
     /// Its name.
     pub name: String,
     /// For how long its own rate limits have held commands back.
     pub limited: Duration,
-    /// By initiator, as [`logical_unit::LogicalUnit::usage`] says.
+    /// The counters of each initiator, from [`logical_unit::LogicalUnit::usage`].
     pub by: BTreeMap<Option<Arc<str>>, Usage>,
 }
 
 impl VolumeUsage {
-    /// What the counters of a logical unit say now, under the name `name`.
+    /// Reads the current counters of a logical unit. `name` is the volume's name.
     pub fn of<D: block::BlockDevice>(name: String, unit: &logical_unit::LogicalUnit<D>) -> Self {
         Self {
             name,
@@ -46,7 +46,7 @@ impl VolumeUsage {
         }
     }
 
-    /// All initiators together.
+    /// The sum of the counters of all initiators.
     pub fn all(&self) -> Usage {
         let mut all = Usage::default();
         for usage in self.by.values() {
@@ -56,7 +56,7 @@ impl VolumeUsage {
         all
     }
 
-    /// Initiators by name.
+    /// Each initiator's name and counters.
     pub fn initiators(&self) -> impl Iterator<Item = (&str, &Usage)> {
         let by = self.by.iter();
         by.map(|(name, usage)| (name.as_deref().unwrap_or(OTHERS), usage))
@@ -64,7 +64,7 @@ impl VolumeUsage {
 }
 
 impl Sample {
-    /// What was done since `before`.
+    /// The load between the earlier sample `before` and this one.
     pub fn since(&self, before: &Self) -> Load {
         let time = self.at.saturating_duration_since(before.at);
         let (mut volumes, mut initiators) = (Vec::new(), Vec::new());
@@ -111,7 +111,8 @@ impl Sample {
     }
 }
 
-/// What was done since the counters said `before`; `None` for nothing.
+/// The rates over `time`, from the counters `before` to those of `usage`. `None` if nothing has completed and nothing is in
+/// flight.
 fn work(usage: &Usage, before: Option<&Figures>, time: Duration) -> Option<Work> {
     let done = match before {
         Some(before) => usage.figures.since(before),
@@ -122,7 +123,7 @@ fn work(usage: &Usage, before: Option<&Figures>, time: Duration) -> Option<Work>
         return None;
     }
     let load = match all.count() {
-        // What hangs has no end that would tell.
+        // No operation has completed, perhaps because all hang, so there is no latency to derive the load from.
         0 => usage.in_flight as f64,
         _ => all.latency.sum_ns as f64 / time.as_nanos().max(1) as f64,
     };
@@ -153,7 +154,7 @@ fn rate(done: &Operations, time: Duration) -> Rate {
     }
 }
 
-/// Without digits that nobody needs.
+/// Rounds to three decimal places.
 fn rounded(number: f64) -> f64 {
     (number * 1000.0).round() / 1000.0
 }

@@ -1,6 +1,6 @@
 //! One message for one cause: the consequences of a failed device, server or witness are reported with it.
 //!
-//! Unlike the incidents of health, a message keeps its group for as long as its problems last, so nothing is sent twice.
+//! Unlike in the incidents of `health`, a problem stays in the same group for as long as it lasts, so nothing is sent twice.
 
 use std::collections::BTreeMap;
 
@@ -11,16 +11,18 @@ use api::health::{Health, Level, Problem};
 use api::model::Volume;
 use jiff::{SignedDuration, Timestamp};
 
-/// A warning about a volume waits this long for its cause: a device that hangs is a problem only after 10 s.
+/// A warning about a volume is delayed this long, in case its cause appears: a device that hangs is reported only after 10 s.
 const AWAIT_CAUSE: SignedDuration = SignedDuration::from_secs(15);
-/// Volumes may take this long to recover after their device has. After that they are problems of their own.
+/// Volumes may take this long to recover after their device has recovered. After that, their problems are reported separately.
 const RECOVERY: SignedDuration = SignedDuration::from_secs(60);
-/// A warning about the pool that begins later than this after its cause is news, such as a repair that finds no room.
+/// A warning about the pool that begins more than this long after its cause gets its own message. An example is a repair that
+/// finds no room.
 const SAME_TIME: SignedDuration = SignedDuration::from_secs(60);
 /// More new problems of one kind than this, without a known cause, are reported together.
 const SEPARATE_MAX: usize = 5;
 
-/// The warnings that a maintenance brings with it are sent only if they last so long, or outlast it by [`RECOVERY`].
+/// Warnings that are expected during a maintenance are sent only if they last this long, or outlast the maintenance by
+/// [`RECOVERY`].
 const MAINTENANCE: SignedDuration = SignedDuration::from_mins(15);
 
 /// Whether a warning with this cause is to be expected in a maintenance of `computer`.
@@ -54,13 +56,13 @@ fn is_planned(id: &str, cause: Option<&String>, computer: &str) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Reported {
     Alone,
-    /// With the problem of this id.
+    /// As part of the message about its cause, which has this ID.
     With(String),
-    /// With the others of its kind.
+    /// In one message with the other problems of its kind.
     ByKind,
 }
 
-/// What was decided at earlier looks.
+/// Groups problems by cause, and remembers the groups from one health check to the next.
 #[derive(Debug, Default)]
 pub struct Causes {
     reported: BTreeMap<String, Reported>,
@@ -71,7 +73,7 @@ pub struct Causes {
 }
 
 impl Causes {
-    /// The problems with these ids were reported before the daemon started, and stay as they are.
+    /// Starts with the IDs of the problems that were reported before the daemon started. These are not grouped.
     pub fn after(told: impl Iterator<Item = String>) -> Self {
         Self {
             reported: told.map(|id| (id, Reported::Alone)).collect(),
@@ -79,7 +81,8 @@ impl Causes {
         }
     }
 
-    /// The problems to report. `volumes` must include those that have a problem, and is read only if a device has one too.
+    /// Returns the problems to report, one for each group. `volumes` must include the volumes that have a problem. It is read
+    /// only if a device has a problem too.
     pub fn group(&mut self, health: &Health, volumes: &[Volume], now: Timestamp) -> Vec<Problem> {
         let (problems, incidents) = (&health.problems, health.causes());
         let is_cause =
@@ -108,13 +111,13 @@ impl Causes {
                 let mut devices = volume.devices.iter().chain(&volume.keys_on);
                 devices.any(|device| device == kind_and_object(&cause.id).1)
             };
-            // Of two failed devices, the later one made it worse.
+            // If two of the volume's devices have failed, the later failure counts as the cause.
             let cause = live.iter().filter(used).max_by_key(|cause| cause.since)?;
             Some(Reported::With(cause.id.clone()))
         };
         let incident_of = |problem: &Problem| {
             let cause = failures.get(incidents.get(&problem.id)?.as_str())?;
-            // The text of a message names only the volumes, so any other critical problem needs its own.
+            // A grouped message names only the affected volumes, so any other critical problem needs its own message.
             let belongs = is_volume_effect(&problem.id)
                 || (problem.level < Level::Critical
                     && problem.since.duration_since(cause.since) <= SAME_TIME);
@@ -237,7 +240,7 @@ mod tests {
         (0..150).map(one).collect()
     }
 
-    /// The messages that a series of looks leads to. All volumes are on d1 and d2. Standby b cannot use d1.
+    /// The messages that a series of health checks causes. All volumes are on d1 and d2. Standby b cannot use d1.
     fn messages(looks: &[(i64, &[&[Problem]])]) -> Vec<String> {
         let volume = |number| {
             serde_json::from_value(json!({

@@ -28,15 +28,15 @@ const ANSWER_READ_BYTES: u64 = 64 << 10;
 const ANSWER_SHOWN_CHARACTERS: usize = 300;
 const HEADERS_MAX_BYTES: usize = 8 << 10;
 const CA_MAX_BYTES: usize = 32 << 10;
-/// The beginning of the reason for an HTTP status that is no success.
+/// The prefix of the failure reason for an HTTP status other than 2xx.
 const REFUSES: &str = "the receiver answers with status";
 
 /// Why a message was not delivered.
 #[derive(Debug)]
 pub struct Undelivered {
-    /// The reason in our own words. It is stored, logged and shown to every role.
+    /// The reason, without any text from the receiver. It is stored, logged and shown to every role.
     pub why: String,
-    /// The reason with what the receiver or the program has said. That may be a secret, so only a test shows it.
+    /// The reason, including the output of the receiver or the program. That may contain a secret, so only `alert test` shows it.
     pub in_full: Option<String>,
     /// How long the receiver asks to wait.
     pub retry_after: Option<Duration>,
@@ -52,7 +52,7 @@ impl From<String> for Undelivered {
     }
 }
 
-/// A stored reason without the text of a receiver or a program, which versions up to 0.3.0 have quoted.
+/// Removes the output of a receiver or a program from a stored reason. Versions up to 0.3.0 included that output.
 pub fn without_quotation(why: &str) -> &str {
     if why.starts_with(REFUSES) {
         return why.split(':').next().unwrap_or(why);

@@ -12,10 +12,10 @@ use jiff::Timestamp;
 
 use super::Alerts;
 
-/// Events are collected until none has come for the first time, and for the second at most.
+/// A batch of events ends after a pause of the first duration, or once it has lasted for the second duration.
 const COLLECT: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 
-/// Has `alerts` report the fences that `log` records.
+/// Makes `alerts` report the fences that `log` records.
 pub fn report(alerts: &Arc<Alerts>, log: &EventLog) -> Result<(), Failure> {
     let (send, events) = mpsc::channel();
     let alerts = Arc::downgrade(alerts);
@@ -83,7 +83,7 @@ fn fences(events: &[Event], since: Timestamp) -> Vec<Problem> {
             // An initiator that removes its own old registration fences nobody.
             Some(Actor::Nexus(by)) if by.initiator == party.initiator => continue,
             Some(Actor::Nexus(by)) => by.initiator.clone(),
-            // The domain's fence is reported as that of its member.
+            // A preemption by a fence domain is already reported as the fence of a member.
             Some(Actor::Domain { .. }) | None => continue,
             Some(Actor::Operator(_)) if has_members => continue,
             Some(Actor::Operator(operator)) => operator.to_string(),

@@ -34,8 +34,8 @@ const ALERTS: StateFile<Content> = StateFile::new(FILE).version(VERSION).queued(
 /// A daemon that has not checked its health for this long sends no heartbeat.
 const HEALTH_MAX_AGE: Duration = Duration::from_secs(120);
 
-/// The file. Older versions read it too: they ignore new fields of an alert, but refuse new fields here and new kinds of
-/// messages.
+/// The content of the file. Older versions read it too. They ignore new fields of an alert, but refuse new fields in this struct
+/// and new kinds of messages.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Content {
@@ -43,12 +43,12 @@ struct Content {
     alerts: Vec<Alert>,
 }
 
-/// How the receiver of an alert is.
+/// The delivery status of an alert's receiver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Receiver {
     /// The name of the alert.
     pub alert: String,
-    /// Where it goes, without secrets.
+    /// The alert's destination, without secrets.
     pub to: String,
     /// Since when and why it cannot be reached.
     pub failure: Option<(Timestamp, String)>,
@@ -73,7 +73,7 @@ struct State {
     causes: Causes,
     /// The problems at the last check of health, grouped by cause.
     problems: Vec<Problem>,
-    /// When that was.
+    /// The time of the last health check.
     checked: Option<Instant>,
 }
 
@@ -102,7 +102,7 @@ impl Alerts {
             changed: Condvar::new(),
         });
         for mut alert in alerts {
-            // An older version may have quoted the address.
+            // An older version may have stored the address, with its secrets, in the failure reason.
             alert.problem = alert
                 .problem
                 .take()
@@ -117,7 +117,7 @@ impl Alerts {
         self.state.lock().alerts.values().cloned().collect()
     }
 
-    /// How their receivers are.
+    /// The delivery status of each alert's receiver.
     pub fn receivers(&self) -> Vec<Receiver> {
         let receiver = |alert: &Alert| Receiver {
             alert: alert.name.clone(),
@@ -128,8 +128,8 @@ impl Alerts {
         self.state.lock().alerts.values().map(receiver).collect()
     }
 
-    /// Makes `wanted` the alerts, and writes the file. One that exists already keeps its queue; a new one reports the current
-    /// problems.
+    /// Replaces the alerts with `wanted`, and writes the file. An alert that exists already keeps its queue. A new alert reports
+    /// the current problems.
     ///
     /// # Errors
     /// The file cannot be written. The alerts are in force nevertheless.
@@ -229,7 +229,8 @@ impl Alerts {
         });
     }
 
-    /// Applies `change` to all alerts. It returns whether it changed the alert.
+    /// Applies `change` to all alerts. `change` returns whether it has changed the alert. If any has changed, the file is
+    /// written.
     fn change(&self, state: &mut State, mut change: impl FnMut(&mut Alert) -> bool) {
         let mut changed = false;
         for alert in state.alerts.values_mut() {
@@ -244,7 +245,8 @@ impl Alerts {
         self.changed.notify_all();
     }
 
-    /// No message waits for a state directory that hangs. Only the daemon's user can read the file, which has secrets.
+    /// Writes the file in the background, so that a state directory that hangs delays no message. Only the daemon's user can read
+    /// the file, because it has secrets.
     fn store_soon(&self, state: &State) -> std::io::Result<()> {
         ALERTS.write_soon(&self.directory, &state.content())
     }

@@ -34,7 +34,7 @@ fn start(state: &Path) -> Arc<Alerts> {
     Alerts::start(state, Alerts::read(state).unwrap().unwrap_or_default()).unwrap()
 }
 
-/// What an alert has queued, in short.
+/// A short text for each message that an alert has queued.
 fn queued(alert: &Alert) -> Vec<String> {
     let short = |message: &Message| match message {
         Message::Begun { problem, .. } => format!("+{} {}", problem.id, problem.level),
@@ -66,11 +66,11 @@ fn once_when_it_begins_and_once_when_it_is_over() {
         queued(&all),
         ["+x WARNING", "+y CRITICAL", "+x CRITICAL", "-y", "-x"]
     );
-    // For this one x is over when it is not so bad any more.
+    // For the alert that reports only critical problems, x is over when it drops to a warning.
     assert_eq!(queued(&bad), ["+y CRITICAL", "+x CRITICAL", "-x", "-y"]);
 }
 
-/// A receiver that refuses the first messages; gives the bodies that it takes.
+/// Starts a webhook receiver that refuses the first `refuses` connections. Returns its URL, and a channel of the accepted bodies.
 fn receiver(refuses: usize) -> (String, mpsc::Receiver<Value>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/hook/secret", listener.local_addr().unwrap());
@@ -136,7 +136,7 @@ fn what_cannot_be_delivered_is_kept_and_tried_again() {
         told["text"].as_str().unwrap().starts_with("CRITICAL on "),
         "{told}"
     );
-    // Nothing is told twice, by the next daemon neither.
+    // No problem is reported twice, not even after a restart of the daemon.
     alerts.follow(&health(&[("device-failed:d1", Level::Critical)]));
     while !alerts.list()[0].queue.is_empty() {
         std::thread::sleep(Duration::from_millis(5));
@@ -181,7 +181,7 @@ fn a_message_that_is_refused_for_ever_holds_up_no_other() {
     assert_eq!(queued(&alert), ["+y WARNING", "-y", "+x WARNING", "-x"]);
     try_first(&mut alert, None);
     try_first(&mut alert, None);
-    // That is still known.
+    // The failure of x's message is remembered, although y's messages were delivered.
     assert_eq!(alert.problem.as_deref(), Some("400"));
     try_first(&mut alert, Some("400"));
     assert_eq!(queued(&alert), ["+x WARNING", "-x"]);
@@ -190,7 +190,7 @@ fn a_message_that_is_refused_for_ever_holds_up_no_other() {
         (queued(&alert), alert.problem),
         (vec!["-x".to_owned()], None)
     );
-    // A sign of life is not kept.
+    // A heartbeat that fails is not queued again.
     let to = Destination::Webhook("http://127.0.0.1:1".into());
     let mut alert = Alert::new("a".into(), to, Warning, Some(1));
     alert.tried(&Message::Heartbeat, Some("away".into()));
@@ -199,7 +199,7 @@ fn a_message_that_is_refused_for_ever_holds_up_no_other() {
     assert_eq!(alert.problem, None);
 }
 
-/// The way to mend an alert with a wrong address: what delivered the old one must not go on with the new one.
+/// Removing an alert and adding it again is how a wrong address is fixed. The old alert's thread must not handle the new alert.
 #[test]
 fn one_that_is_removed_and_added_again_tells_once() {
     let dir = tempfile::tempdir().unwrap();
@@ -232,7 +232,7 @@ fn no_heartbeat_is_sent_while_health_is_not_checked() {
         Level::Warning,
         Some(1),
     );
-    // Without its thread, and with a heartbeat and a probe that are due.
+    // The alert is inserted without its thread. Its timers start in the past, so that a heartbeat and a probe are due.
     alert.start_timers(Instant::now().checked_sub(LONG).unwrap());
     let next = |checked| {
         let mut state = alerts.state.lock();
@@ -286,7 +286,7 @@ fn programs_get_it_on_their_standard_input_and_a_heartbeat_comes_again_and_again
     }
 }
 
-/// What is posted, in short: how bad each alert is, of what, and whether it fires at that time.
+/// Summarizes each alert in the body for Alertmanager: its name, its severity, and whether it fires at `now`.
 fn posted(message: &Message, to: &Alert, now: Timestamp) -> Vec<String> {
     let body = message.json(to, "m", now);
     let list = body.as_array().expect("Alertmanager wants a list");
@@ -321,24 +321,24 @@ fn alertmanager_is_told_by_its_own_rules() {
         posted(&queue[0], &alert, now),
         ["ringfence-x warning fires"]
     );
-    // Another label is another alert there: the first one would fire for ever.
+    // To Alertmanager, another severity label is another alert. The warning must be ended, or it would fire for ever.
     assert_eq!(
         posted(&queue[1], &alert, now),
         ["ringfence-x critical fires", "ringfence-x warning over"]
     );
-    // It forgets all with a restart.
+    // Alertmanager forgets its alerts when it restarts, so reminders repeat all current problems.
     let lasting = ["ringfence-x critical fires", "ringfence-y warning fires"];
     assert_eq!(posted(&Message::Reminder, &alert, now), lasting);
     alert.heartbeat_seconds = Some(5);
     assert_eq!(posted(&Message::Heartbeat, &alert, now).len(), 3);
-    // The clock was set back to before the beginning.
+    // The clock was set back to before the problems began.
     let back = Timestamp::from_second(-1000).unwrap();
     alert.follow(&[], back);
     for over in &alert.queue {
         assert!(posted(over, &alert, back)[0].ends_with("over"));
     }
     assert_eq!(alert.queue.len(), 2);
-    // Another computer tells it from now on, as an alert of its own.
+    // After a failover, another server reports the problem as a separate Alertmanager alert, so this server ends its own.
     alert.follow(&health(&[("x", Warning)]).problems, now);
     assert!(alert.forget(now) && !alert.forget(now));
     assert_eq!(queued(&alert)[2..], ["+x WARNING", "-x"]);
@@ -364,7 +364,8 @@ fn what_can_never_be_delivered_is_refused() {
     }
 }
 
-/// Alertmanager takes an end in its own future for "still firing", and then keeps the later of the two ends that it knows.
+/// Alertmanager treats an end time that is in the future by its own clock as "still firing", and then keeps the later of the two
+/// end times that it has received.
 #[test]
 fn alertmanager_stops_firing_whatever_its_clock_says() {
     let to = Destination::Webhook("http://am/api/v2/alerts".into());
@@ -407,7 +408,7 @@ fn reminders_are_sent_however_busy_the_alert_is() {
         }
     }
     assert_eq!(reminded, [60, 120, 180]);
-    // After a restart, at once.
+    // After a restart, a reminder is due at once.
     alert.start_timers(begin);
     assert_eq!(alert.due(begin), Ok(Work::Send(Message::Reminder)));
 }

@@ -27,13 +27,14 @@ pub type Records = BTreeMap<Uuid, Record>;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Record {
-    /// The blocks that it has returned damaged.
+    /// The number of blocks that the device has returned damaged.
     pub checksum_errors: u64,
     /// When the first of them was counted, in seconds since 1970.
     first_s: i64,
     /// When the last one was counted.
     last_s: i64,
-    /// An evacuation has begun. No other begins, so an operator can cancel it or put the device back into use.
+    /// Whether an evacuation has begun. It is not started again automatically, so an operator can cancel it or put the device
+    /// back into use.
     is_evacuated: bool,
     /// The SMART values that an operator has accepted, by the disk's serial number.
     accepted: BTreeMap<String, Defects>,
@@ -61,7 +62,7 @@ impl Defects {
         Some(defects)
     }
 
-    /// Lets `choose` decide between each number and the one that the disk reports, if it reports one.
+    /// Replaces each value with `choose(stored, reported)`. A value that the disk does not report stays unchanged.
     fn update(&mut self, smart: &Smart, choose: fn(u64, u64) -> u64) {
         for (own, now) in [
             (&mut self.reallocated_sectors, smart.reallocated_sectors),
@@ -100,7 +101,7 @@ impl Record {
     /// The record after an operator has cleared the errors, and accepted the present values of `disks`.
     #[must_use]
     pub fn cleared(&self, disks: &[PhysicalDisk]) -> Self {
-        // A disk without data at the moment keeps what was accepted before.
+        // A disk that has no SMART data at the moment keeps the values that were accepted before.
         let mut accepted = self.accepted.clone();
         accepted.extend(
             disks
@@ -129,7 +130,7 @@ impl Record {
         self
     }
 
-    /// Whether it has damaged many blocks, and was still doing so `delay` after the first.
+    /// Whether the device has damaged at least [`DAMAGED_BLOCKS`], over a period of at least `delay`.
     fn keeps_damaging(&self, delay: Duration) -> bool {
         let lasted_s = u64::try_from(self.last_s.saturating_sub(self.first_s)).unwrap_or(0);
         self.checksum_errors >= DAMAGED_BLOCKS && lasted_s >= delay.as_secs()
@@ -146,7 +147,7 @@ pub enum Evacuation {
     SeveralDevices,
 }
 
-/// The counters of an open device at the last look.
+/// The counters of an open device at the last call of [`DeviceLog::count`].
 struct Seen {
     checksum_errors: u64,
     operations: u64,
@@ -245,8 +246,8 @@ impl DeviceLog {
             .any(|record| record.keeps_damaging(Duration::ZERO) && !record.is_evacuated)
     }
 
-    /// Decides about the devices that keep damaging data. `in_service` are the data devices that work and accept new data, and
-    /// `delay` is that of automatic repair.
+    /// Decides what to do about each device that has been damaging data for `delay`, which is the delay of automatic repair.
+    /// `in_service` are the data devices that work and accept new data.
     pub fn evacuations(&self, in_service: &[Uuid], delay: Duration) -> Vec<(Uuid, Evacuation)> {
         let records = in_service
             .iter()
@@ -254,7 +255,7 @@ impl DeviceLog {
         let suspects: Vec<_> = records
             .filter(|(_, record)| record.keeps_damaging(Duration::ZERO))
             .collect();
-        // A fault that the devices share would otherwise have them evacuated one after the other.
+        // Count the devices that were already evacuated too. Otherwise a shared fault would get all devices evacuated one by one.
         let evacuated = self
             .records
             .iter()
@@ -269,7 +270,7 @@ impl DeviceLog {
         due.map(|(device, _)| (device, verdict)).collect()
     }
 
-    /// Notes that a device is being evacuated, or has been. That matters only if it has damaged many blocks.
+    /// Records that a device is being evacuated, or has been. It is recorded only if the device has damaged many blocks.
     pub fn note_evacuation(&mut self, device: Uuid) {
         if let Some(record) = self.records.get_mut(&device) {
             record.is_evacuated |= record.keeps_damaging(Duration::ZERO);
@@ -304,7 +305,7 @@ mod tests {
         log.count(&[usage(A, a, a), usage(B, b, b)], Duration::ZERO, now_s);
     }
 
-    /// The log of the server that takes over.
+    /// The log as another server would load it after a failover.
     fn reloaded(log: &DeviceLog) -> DeviceLog {
         DeviceLog::new(serde_json::from_slice(&serde_json::to_vec(log.records()).unwrap()).unwrap())
     }
@@ -317,7 +318,7 @@ mod tests {
             for (step, new) in steps {
                 match step {
                     0 => (log, errors, reads) = (reloaded(&log), 0, 0),
-                    // The device was opened again, and has done less than before.
+                    // The device was opened again, and its counters have restarted from zero.
                     1 if reads > 100 => (errors, reads) = (0, 0),
                     2 => {
                         log.set(A, log.record(A).cleared(&[]));

@@ -15,7 +15,7 @@ const STEPS: usize = 5;
 
 /// The last few samples of one device's counters.
 pub(super) struct Window {
-    /// The oldest comes first. It is all zeroes until the window is full.
+    /// The oldest sample comes first. Until the window is full, that sample is all zeroes.
     samples: VecDeque<Figures>,
     next_at: Duration,
 }

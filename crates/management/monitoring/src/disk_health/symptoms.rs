@@ -76,7 +76,7 @@ pub fn symptoms(device: &Device, record: &Record, held: Option<&str>) -> Vec<Sym
     all.into_iter().filter_map(symptom).collect()
 }
 
-/// How to get rid of the disk below a device.
+/// The advice for replacing or removing the disk below a device.
 fn replacing(device: &Device) -> String {
     let name = &device.name;
     match (device.role, device.state) {

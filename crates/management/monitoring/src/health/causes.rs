@@ -10,7 +10,7 @@ use jiff::SignedDuration;
 /// An effect may be noticed this long before its cause. A problem that is older than that has another cause.
 const NOTICED_EARLIER: SignedDuration = SignedDuration::from_secs(15);
 
-/// Problems of the whole pool that the loss of any computer or device can cause.
+/// The kinds of pool-wide problems that the loss of any computer or device can cause.
 const POOL_EFFECTS: [&str; 12] = [
     "configuration",
     "domain-draining",
@@ -26,13 +26,13 @@ const POOL_EFFECTS: [&str; 12] = [
     "slab-missing",
 ];
 
-/// What a bad link can do to a disk behind it.
+/// The kinds of device problems that a bad link can cause.
 const LINK_EFFECTS: [&str; 3] = ["device-missing", "device-hung", "device-stale"];
 
-/// A problem that causes others, and the devices that it takes away.
+/// A problem that can cause others, with the computers and devices that it makes unavailable.
 struct Failure<'a> {
     problem: &'a Problem,
-    /// The computers that it takes away.
+    /// The computers that it makes unavailable.
     computers: Vec<&'a str>,
     devices: Vec<&'a str>,
 }
@@ -70,7 +70,8 @@ impl Failure<'_> {
                 let standby = servers.iter().filter(|server| server.name == object);
                 let mut unusable = standby.flat_map(|server| &server.unusable_devices);
                 let mut own = computers.iter().filter(|it| it.name == object);
-                // The witness's file may be readable, and only lack the latest commits.
+                // A fault in the witness's state directory can cost the standby its majority even if the witness's file is
+                // readable, because the file may lack the latest commits.
                 let lacks_vote = kind_and_object(&self.problem.id).0 == "state-directory"
                     && servers
                         .iter()
@@ -97,7 +98,7 @@ pub fn causes(
             .iter()
             .any(|it| it.explains(problem, servers, computers, &volumes))
     };
-    // A bad link can make a computer unreachable, so it comes first.
+    // Handle bad links first, because a bad link can explain an unreachable computer.
     let (links, others): (Vec<_>, Vec<_>) = problems
         .iter()
         .partition(|it| it.id.starts_with("link-bad:"));
@@ -138,7 +139,7 @@ pub fn causes(
         let possible = failures
             .iter()
             .filter(|it| it.explains(problem, servers, computers, &volumes));
-        // Of two failures, the later one made it worse.
+        // If several failures explain the problem, the latest one counts as its cause.
         let cause = possible.max_by_key(|it| it.problem.since)?;
         Some((problem.id.clone(), cause.problem.id.clone()))
     };
@@ -158,7 +159,8 @@ pub fn causes(
     causes
 }
 
-/// The computers that the active server reaches only over the link of the computer `name`.
+/// The computers that the active server cannot reach if the link of computer `name` is bad. That is `name` itself, or all other
+/// computers if `name` is the active server.
 pub(super) fn behind_link_of<'a>(
     name: &str,
     computers: &'a [Computer],
@@ -169,7 +171,8 @@ pub(super) fn behind_link_of<'a>(
         .filter(move |it| (it.name == name) != is_active)
 }
 
-/// The file of a witness is in its state directory. While nothing is committed, only the standby's proof shows that it is sick.
+/// Whether `computer` is a witness whose file, in its state directory, is faulty or unusable for a standby. While the pool
+/// commits nothing, only the standby's proof that it could take over reveals the fault.
 fn has_sick_witness_file(
     computer: Option<&Computer>,
     problems: &[Problem],
@@ -184,7 +187,7 @@ fn has_sick_witness_file(
     witness.is_some_and(|it| devices.any(|device| it.devices.iter().any(|own| own == device)))
 }
 
-/// The id of the problem of a standby's state directory that explains `problem`.
+/// If a fault in a standby's state directory explains `problem`, returns the ID of that fault's problem.
 fn explaining_directory<'a>(
     problem: &Problem,
     problems: &'a [Problem],
@@ -208,7 +211,7 @@ fn explaining_directory<'a>(
     problems.iter().map(|it| it.id.as_str()).find(explains)
 }
 
-/// The id of the problem of the whole pool that would explain `problem`, although nothing has failed.
+/// The ID of a pool-wide condition, other than a failure, that would explain `problem`. The caller checks that it is present.
 fn explaining_state(problem: &Problem, servers: &[ServerStatus]) -> Option<&'static str> {
     let lacks_majority = |name: &str| {
         servers

@@ -1,13 +1,13 @@
-//! Whether the computer's clock has been set: it was wrong before, or is wrong now.
+//! Detects steps of the system clock. A step means that the clock was wrong before, or is wrong now.
 
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 
-/// Clocks that are kept right are set by less.
+/// The smallest step that is reported. The corrections of a synchronized clock are smaller.
 const STEP: SignedDuration = SignedDuration::from_secs(60);
 
-/// What the clock said when somebody looked last, beside one that nobody sets.
+/// Detects steps by comparing the wall clock with the time since boot, which cannot be set.
 #[derive(Debug, Default)]
 pub struct Clock {
     last: Option<(Timestamp, Duration)>,
@@ -19,12 +19,12 @@ pub struct Clock {
 pub struct Step {
     /// When that was noticed.
     pub at: Timestamp,
-    /// How far ahead it was set, in whole seconds.
+    /// The size of the step, in whole seconds. It is negative if the clock was set back.
     pub by: SignedDuration,
 }
 
 impl Clock {
-    /// Looks at the clock, which says `now`, so long after the boot of the computer; gives the last time that it was set.
+    /// Records a reading of the wall clock (`now`) and of the time since boot. Returns the latest step, if there has been one.
     pub fn note(&mut self, now: Timestamp, since_boot: Duration) -> Option<Step> {
         if let Some((before, then)) = self.last.replace((now, since_boot)) {
             let gone = since_boot.saturating_sub(then);
@@ -52,7 +52,7 @@ mod tests {
             Some((step.at.as_second(), step.by.as_secs()))
         };
         assert_eq!(look(1000, 10), None);
-        // An hour in which nobody looked, and a correction as time servers make it.
+        // An hour without a reading, and a correction of 30 s as by a time server, is not a step.
         assert_eq!(look(4630, 3610), None);
         assert_eq!(look(1040, 3620), Some((1040, -3600)));
         assert_eq!(look(1050, 3630), Some((1040, -3600)));

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 
 use crate::alert::Receiver;
 
-/// What health and metrics need to know.
+/// The facts about alerts, tokens and their state files that health and metrics report.
 #[derive(Clone, Debug, Default)]
 pub struct CredentialFacts {
     /// The receivers of the alerts.
@@ -17,7 +17,7 @@ pub struct CredentialFacts {
     pub damaged: Vec<Damaged>,
     /// Since when and why the files cannot be written.
     pub unsaved: Option<(Timestamp, String)>,
-    /// Since when and why this server and the pool differ.
+    /// Since when and why this server's credentials differ from the pool's.
     pub unshared: Option<(Timestamp, String)>,
     /// Since when the pool has a document that this version does not understand.
     pub unreadable: Option<Timestamp>,
@@ -28,7 +28,7 @@ pub struct CredentialFacts {
 pub struct Damaged {
     /// Its name.
     pub file: &'static str,
-    /// Where it is now.
+    /// The path of the file now. It was renamed aside, if that was possible.
     pub kept_at: PathBuf,
     /// Why it could not be used.
     pub why: String,

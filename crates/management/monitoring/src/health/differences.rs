@@ -39,7 +39,8 @@ impl Differences {
 
     /// Records the result of a comparison. One that skipped a part of the volume does not clear an earlier difference.
     pub fn note(&mut self, volume: Uuid, lun: u16, found: &Verified) {
-        // Damaged blocks are a problem of their own, which ends as soon as they are overwritten.
+        // Damaged blocks are not counted here. They are reported as a separate problem, which ends as soon as they are
+        // overwritten.
         let damaged_bytes: u64 = found.damaged.iter().map(|it| it.length_bytes).sum();
         let left_bytes = found.mismatched_bytes.saturating_sub(found.repaired_bytes);
         let bytes = left_bytes.saturating_sub(damaged_bytes);
@@ -53,8 +54,8 @@ impl Differences {
         }
     }
 
-    /// A warning for each volume. `name_of` gives the current name for a UUID and LUN, or `None` if the volume is not in the
-    /// pool.
+    /// One warning for each volume whose copies differ. `name_of` returns the current name for a UUID and LUN, or `None` if the
+    /// volume is not in the pool.
     pub fn findings(&self, name_of: impl Fn(Uuid, u16) -> Option<String>) -> Vec<Finding> {
         let finding = |(uuid, difference): (&Uuid, &Difference)| {
             let name = name_of(*uuid, difference.lun)?;

@@ -1,7 +1,7 @@
 //! Health must answer while the pool hangs.
 //!
-//! Inspecting the pool takes its locks, and a change that waits for frozen devices holds them. So one thread inspects, and
-//! whoever asks waits for it only for a limited time.
+//! Inspecting the pool takes its locks, and a change that waits for frozen devices holds those locks. So a dedicated thread
+//! inspects the pool, and callers wait for its result only for a limited time.
 
 use std::time::{Duration, Instant};
 
@@ -16,11 +16,11 @@ pub struct Inspections<T> {
 
 #[derive(Debug)]
 struct State<T> {
-    /// Inspections are numbered from 1.
+    /// The number of the latest inspection that was requested. Inspections are numbered from 1.
     wanted: u64,
     begun: u64,
     ended: u64,
-    /// When the one that is running began.
+    /// When the running inspection began, if one is running.
     running_since: Option<Instant>,
     last: Option<T>,
     is_stopped: bool,
@@ -31,7 +31,7 @@ struct State<T> {
 pub enum Inspected<T> {
     /// The result of an inspection that began after the request.
     Fresh(T),
-    /// An inspection has been running for this long. With it comes the result of the one before, if there was one.
+    /// The current inspection has been running for this long. The second field is the result of the previous inspection, if any.
     Late(Duration, Option<T>),
     /// The thread was stopped.
     Stopped,

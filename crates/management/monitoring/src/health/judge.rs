@@ -1,4 +1,4 @@
-//! What is wrong, and what to do.
+//! Turns facts about the pool and its servers into findings, each with a level and advice. It does no I/O.
 
 pub(super) mod alerts;
 mod backups;
@@ -38,14 +38,14 @@ use volume_manager::pool::keeper::{KEYS_COPY_BYTES, KeysShortage, LiteralGrant};
 
 use super::Step;
 
-/// How long it is told that something happened: a crash, a clock that was set.
+/// For how long a one-time event is reported, such as a crash or a step of the clock.
 const NEWS: SignedDuration = SignedDuration::from_hours(1);
-/// What a fence may take until it is proven.
+/// The grace period of fence problems: how long a fence may take until it is proven complete.
 const FENCE: Duration = Duration::from_secs(30);
 /// The grace time of a problem that usually ends without an operator.
 const PASSING: Duration = Duration::from_secs(60);
 
-/// What there is to judge.
+/// The input of [`judge`]: the state of the pool, its servers and this daemon.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
     /// The replica groups.
@@ -58,53 +58,53 @@ pub struct Facts {
     pub pool: Option<Pool>,
     /// Its devices.
     pub devices: Vec<Device>,
-    /// Its volumes. Those that [are well](is_well) may be left out.
+    /// Its volumes. Those that [have nothing to report](is_well) may be left out.
     pub volumes: Vec<Volume>,
     /// The jobs in progress that are not the `job` of one of those volumes.
     pub more_jobs: Vec<api::model::Job>,
-    /// What checksums have found, and their memory. A tenant is not told.
+    /// The errors that checksums have found, and the memory that checksums use. `None` in a tenant's view.
     pub checksums: Option<ChecksumFigures>,
-    /// The data that counts against the pool's dirty limit. A tenant is not told.
+    /// The data that counts against the pool's dirty limit. `None` in a tenant's view.
     pub dirty_bytes: Option<u64>,
     /// Guests whose registrations do not outlast a reconnect.
     pub qemu_registrants: Vec<guests::QemuRegistrant>,
     /// Values of `serve --advertise` that match no portal.
     pub advertised_in_vain: Vec<String>,
-    /// Grants that look like prefixes and are not.
+    /// Grants whose initiator looks like a prefix pattern, but that match only that exact name.
     pub literal_grants: Vec<LiteralGrant>,
     /// Volumes with too few copies of their keys.
     pub keys_shortage: Option<KeysShortage>,
     /// Mirrors with two copies on one physical disk.
     pub shared_disks: Vec<volume_manager::pool::SharedDisk>,
-    /// Thin volumes whose only copy has outgrown its server.
+    /// Thin volumes whose only copy is spread over the disks of several servers.
     pub on_two_servers: Vec<String>,
-    /// How the configuration contradicts itself.
+    /// The contradictions within the pool's configuration.
     pub contradictions: Vec<String>,
-    /// Its fence domains.
+    /// The pool's fence domains.
     pub domains: Vec<Domain>,
-    /// Its schedules of snapshots.
+    /// The pool's snapshot schedules.
     pub schedules: Vec<api::model::Schedule>,
     /// Why the schedules cannot be read.
     pub without_schedules: Option<String>,
-    /// The computers that share the pool.
+    /// The servers of the pool, with their failover states.
     pub servers: Vec<ServerStatus>,
-    /// The computers, if the pool is made of local disks.
+    /// The servers and the witness, if the pool is made of local disks.
     pub computers: Vec<Computer>,
-    /// The other servers and witnesses whose state directories are not well, by name.
+    /// The faults in the state directories of the other servers and of the witness, by computer name.
     pub state_directories: Vec<(String, host::state_file::probe::Fault)>,
     /// How the pool is set up for failover.
     pub sharing: Sharing,
     /// Certificates that the daemon knows.
     pub certificates: Vec<CertificateInfo>,
-    /// Its alerts and credentials.
+    /// The state of the daemon's alerts and credentials.
     pub alerts: crate::health::CredentialFacts,
-    /// When the daemon started, and what ended the one before.
+    /// If the previous daemon crashed: when this daemon started, and the kind of crash.
     pub crash: Option<(Timestamp, Crash)>,
-    /// Why nothing is served over HTTP, though it was asked for.
+    /// Why the HTTP server is not running, although it is configured.
     pub without_http: Option<String>,
-    /// What does not work on this server under the pool's own CA.
+    /// This server's problems with HTTPS or the agent port under the pool's own CA.
     pub https_problems: Vec<String>,
-    /// The last event that is later than the clock says it is now.
+    /// The time of the latest logged event, if that lies in the future.
     pub event_ahead: Option<Timestamp>,
     /// The last time that the clock was set since the daemon started.
     pub clock_set: Option<Step>,
@@ -121,7 +121,7 @@ pub struct Finding {
     pub what: String,
     /// What to do.
     pub advice: Option<String>,
-    /// It is a problem when it lasts so long.
+    /// The grace period. The finding is reported as a problem only after it has lasted this long.
     pub grace: Duration,
     /// When it began, where that is known.
     pub since: Option<Timestamp>,
@@ -144,7 +144,7 @@ impl Finding {
         }
     }
 
-    /// The same, with what to do.
+    /// Adds advice on what to do.
     pub fn advise(self, advice: impl Into<String>) -> Finding {
         Finding {
             advice: Some(for_people(&advice.into()).into_owned()),
@@ -152,18 +152,18 @@ impl Finding {
         }
     }
 
-    /// The same, but it is a problem only when it has lasted for `grace`.
+    /// Sets the grace period: the finding is reported only after it has lasted for `grace`.
     pub fn after(self, grace: Duration) -> Finding {
         Finding { grace, ..self }
     }
 }
 
-/// All that is wrong.
+/// Returns all findings for `facts`.
 pub fn judge(facts: &Facts, now: Timestamp) -> Vec<Finding> {
     let mut found = Vec::new();
     found.extend(facts.pool.as_ref().and_then(configuration));
     found.extend(facts.pool.as_ref().and_then(configuration_space));
-    // The devices of an unreachable computer need nothing but that computer.
+    // Skip the missing devices of an unreachable computer. The finding about that computer covers them.
     let is_away = |device: &&Device| {
         let mut unreachable = facts.computers.iter().filter(|it| it.reason.is_some());
         device.state == DeviceStatus::Missing
@@ -278,7 +278,8 @@ fn of_volume(one: &Volume) -> impl Iterator<Item = Finding> {
         .chain(backups::restoring(one))
 }
 
-/// A replica has the labels of its source, and a tenant chooses its own. Neither may raise a warning here.
+/// Warns about a volume that has outlived its Kubernetes claim. Replicas and tenants' volumes are skipped: a replica has the
+/// labels of its source, and a tenant can set any label.
 fn claim_deleted(volume: &Volume) -> Option<Finding> {
     let (name, label) = (&volume.name, api::labels::CLAIM_DELETED);
     let is_own = volume.replica_of.is_none() && api::names::tenant::of(name).is_none();
@@ -292,7 +293,8 @@ fn claim_deleted(volume: &Volume) -> Option<Finding> {
     })
 }
 
-/// Guests are told NOT READY and try again, so no command of theirs grows old.
+/// Reports a volume that refuses writes. The check for stuck I/O misses this case, because guests get NOT READY at once and
+/// retry.
 fn writes_refused(volume: &Volume) -> Option<Finding> {
     let reason = volume.reason.as_deref()?;
     let name = &volume.name;
@@ -361,7 +363,7 @@ fn contradictions(problems: &[String]) -> Option<Finding> {
     Some(Finding::new("configuration-contradicts", "", Level::Critical, what).advise(advice))
 }
 
-/// The commit that converts the log of a large volume has failed.
+/// The finding for a large volume whose write log could not be converted from the format of version 0.2.0.
 pub fn old_log(volume: &str, reason: &str) -> Finding {
     let what = format!(
         "volume {volume} still has the write log of version 0.2.0, so its resync after a crash takes longer ({reason})"
@@ -370,7 +372,7 @@ pub fn old_log(volume: &str, reason: &str) -> Finding {
         .advise("make room in the pool's configuration or bring its devices back ('ringfence pool show'); the log is then converted within 5 minutes")
 }
 
-/// A copy has missed more writes than the log can list, and the pool could not add room for them.
+/// The finding for a copy that has missed more writes than the volume's log can list, when the pool could not extend that list.
 pub fn full_missed_list(volume: &str, reason: &str) -> Finding {
     let what = format!(
         "volume {volume} cannot store exactly which writes a copy has missed, so a restart would make its resync much longer ({reason})"
@@ -441,7 +443,7 @@ fn device(device: &Device) -> Vec<Finding> {
                 ))
                 .after(Duration::from_secs(10)),
         ),
-        // What to do is in the reason.
+        // The reason already includes the advice.
         DeviceStatus::Full => Some(one("device-full", Level::Critical, format!("device {name} is full: {reason}"))),
         DeviceStatus::Deleted if device.role == DeviceRole::Witness => {
             Some(one("device-deleted", Level::Warning, format!("device {name}: {reason}")))
@@ -455,7 +457,7 @@ fn device(device: &Device) -> Vec<Finding> {
     found
 }
 
-/// A volume that is served though its keys can no longer change.
+/// Reports a volume whose keys have lost their majority of copies, and so can no longer change.
 fn keys(volume: &Volume) -> Option<Finding> {
     let keys = volume.keys.filter(|keys| keys.current < keys.needed)?;
     let name = &volume.name;
@@ -471,7 +473,7 @@ fn keys(volume: &Volume) -> Option<Finding> {
     )))
 }
 
-/// A volume whose recovered keys still block initiators.
+/// Reports a volume whose keys were recovered, and whose initiators get errors until they register again.
 fn keys_lost(volume: &Volume) -> Option<Finding> {
     let name = &volume.name;
     volume.keys_lost.then(|| {
@@ -484,7 +486,8 @@ fn keys_lost(volume: &Volume) -> Option<Finding> {
     })
 }
 
-/// What a problem calls a volume. Operators have not created stores, slabs and mailboxes, and do not know their names.
+/// How a message refers to a volume. Stores, slabs and mailboxes are described by their purpose, because operators have not
+/// created them and do not know their names.
 fn subject(volume: &Volume) -> String {
     let name = &volume.name;
     match (StoreKind::in_name(name), &volume.domain) {
@@ -533,7 +536,7 @@ fn volume(volume: &Volume) -> Option<Finding> {
                     advice::command!("keys {}", name)
                 )),
         ),
-        // Its snapshot is the problem, which is reported with its own advice.
+        // The cause is the volume's origin snapshot or its zeroing, which `snapshots::of_volume` reports with its own advice.
         VolumeHealth::Failed if volume.origin.as_ref().is_some_and(|origin| origin.trouble == volume.reason) => None,
         VolumeHealth::Failed if volume.zeroing.as_ref().is_some_and(|zeroing| zeroing.trouble == volume.reason) => None,
         VolumeHealth::Failed if volume.thin => Some(
@@ -555,7 +558,7 @@ fn volume(volume: &Volume) -> Option<Finding> {
                     advice::command!("volume show {}", name)
                 )),
         ),
-        // The same problem as `Degraded`, so that its warning lasts until the copy is complete.
+        // Use the same ID as for `Degraded`, so that the warning lasts until the copy is complete.
         VolumeHealth::Resync => Some(
             one("volume-degraded", Level::Warning, format!("{subject} has a copy that is still being resynchronized"))
                 .advise(format!(
@@ -635,7 +638,8 @@ fn domain(domain: &Domain) -> Vec<Finding> {
     found
 }
 
-/// `fence_scsi` and `fence_mpath` cannot lift the fence of a domain.
+/// Reports a fenced member of a domain with `--fence-on-preempt`. It needs an explicit unfence, because `fence_scsi` and
+/// `fence_mpath` cannot lift the fence of a domain.
 fn member_waits(domain: &str, member: &str) -> Finding {
     let what = format!(
         "member {member} of domain {domain} is fenced, and cannot rejoin its cluster until it is unfenced"
@@ -671,7 +675,7 @@ fn certificate(certificate: &CertificateInfo) -> Option<Finding> {
     Some(finding.advise("make a new one: see 'ringfence client pacemaker --help', or for a CA of your own 'ringfence certificate renew --help'"))
 }
 
-/// What an administrator needs to pull the right disk, in parentheses.
+/// The path, server and serial numbers of a device, in parentheses, so that an administrator can pull the right disk.
 fn whereabouts(device: &Device) -> String {
     let server = device.server.as_ref().map(|it| format!(" on {it}"));
     let mut parts = vec![format!(
@@ -741,7 +745,7 @@ pub fn keys_shortage(shortage: &KeysShortage) -> Finding {
     ))
 }
 
-/// One finding for all grants that do not do what they seem to, with the commands for the first.
+/// One finding for all grants that look like prefixes but match only an exact name. Its advice is for the first such grant.
 fn literal_grants(grants: &[LiteralGrant]) -> Option<Finding> {
     let LiteralGrant {
         volume,

@@ -1,4 +1,4 @@
-//! Since when something is wrong.
+//! Remembers when each problem began, and applies the grace periods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -15,12 +15,12 @@ const FILE: StateFile<Content> = StateFile::new("health.json")
     .expendable()
     .advice("the current problems count as new");
 
-/// What was wrong when somebody looked last. It is kept over restarts of the daemon.
+/// The problems of the last health check, with their start times. The start times survive a restart of the daemon.
 #[derive(Debug, Default)]
 pub struct Memory {
     state: Option<PathBuf>,
     content: Content,
-    /// The problems that were reported the last time. They have no grace period any more.
+    /// The IDs of the problems that the last check reported. No grace period applies to them any more.
     reported: BTreeSet<String>,
 }
 
@@ -31,7 +31,8 @@ struct Content {
 }
 
 impl Memory {
-    /// Knows no problem. It is for a server that has taken over: what it stored before is from the last time it was active.
+    /// Starts without any problems. Use it after a takeover, because the stored problems date from the last time this server was
+    /// active.
     pub fn new(state: &Path) -> Memory {
         Memory {
             state: Some(state.to_owned()),
@@ -39,7 +40,7 @@ impl Memory {
         }
     }
 
-    /// Reads what the daemon before this one knew. What cannot be read is forgotten: problems begin now.
+    /// Loads the start times that the previous daemon stored. If they cannot be read, all current problems count as new.
     pub fn load(state: &Path) -> Memory {
         Memory {
             content: FILE.load_or_ignore(state).unwrap_or_default(),
@@ -54,12 +55,12 @@ impl Memory {
         objects.map(str::to_owned).collect()
     }
 
-    /// Takes over what is wrong now; gives what is so for longer than its time of grace.
+    /// Stores the current findings. Returns as problems those that have outlasted their grace period, or were already reported.
     pub fn note(&mut self, findings: Vec<Finding>, now: Timestamp) -> Vec<Problem> {
         let mut problems = Vec::new();
         let mut since = BTreeMap::new();
         for finding in findings {
-            // A clock that was set back makes nothing older than now.
+            // If the clock was set back, the stored start time may lie in the future. It is then replaced by `now`.
             let known = self.content.since.get(&finding.id).copied();
             let first = known.unwrap_or(finding.since.unwrap_or(now)).min(now);
             let lasts = now.duration_since(first).unsigned_abs();
@@ -130,7 +131,7 @@ mod tests {
             [at(0)]
         );
         assert_eq!(since(memory.note(vec![finding("b", 30)], at(30))), [at(0)]);
-        // It was over, and begins anew.
+        // Problem "a" had ended, so it gets a new start time.
         assert_eq!(since(memory.note(vec![finding("a", 0)], at(40))), [at(40)]);
     }
 }

@@ -1,7 +1,7 @@
-//! Whether all is well: one answer for the command line, for monitoring and for alerts.
+//! The health of the pool: one result for the command line, for metrics and for alerts.
 //!
-//! [`judge()`] says what is wrong, from what the daemon tells of itself anyway; [`Memory`] knows since when. A problem that
-//! passes by itself within its time of grace is none.
+//! [`judge()`] turns the daemon's status reports into findings. [`Memory`] records when each finding began. A finding that ends
+//! within its grace period is never reported as a problem.
 
 mod causes;
 mod clock;

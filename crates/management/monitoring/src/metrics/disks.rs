@@ -36,7 +36,7 @@ impl Metrics {
     }
 
     pub(super) fn disks(&self, families: &mut Families<'_>) -> fmt::Result {
-        // A disk may report any number, and the formats have no integer beyond 63 bits.
+        // A disk may report any 64-bit number, but the metrics formats support only signed 64-bit integers.
         let number =
             |count: Option<u64>| count.map(|count| i64::try_from(count).unwrap_or(i64::MAX));
         let ratio = |percent: Option<u64>| percent.map(|percent| percent as f64 / 100.0);

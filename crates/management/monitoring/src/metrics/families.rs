@@ -9,17 +9,17 @@ use prometheus_client::encoding::{
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Unit;
 
-/// The buckets of [`Latency`] at whose ends a histogram has its own: the powers of two from 32 µs to 17 s. Half as many as there
-/// are, since a monitoring system keeps each of each volume.
+/// The range of [`Latency`] buckets whose upper bounds are exported. Only every second bucket is used, which yields the powers of
+/// two from 32 µs to 17 s. That halves the series that a monitoring system stores for each volume.
 const ENDS: std::ops::RangeInclusive<usize> = 9..=47;
 
-/// What a family is called.
+/// The name, unit and help text of a family of metrics.
 pub struct Name {
-    /// Without prefix, unit and what its type adds.
+    /// The base name, without the prefix, the unit, and the type's suffix such as `_total`.
     pub name: &'static str,
-    /// What it is counted in.
+    /// The unit of the values.
     pub unit: Option<Unit>,
-    /// What it is, in words.
+    /// The help text.
     pub help: &'static str,
 }
 
@@ -32,7 +32,7 @@ pub fn name(name: &'static str, help: &'static str) -> Name {
     }
 }
 
-/// A name of what is counted in `unit`.
+/// A name with a unit.
 pub fn name_in(unit: Unit, name: &'static str, help: &'static str) -> Name {
     Name {
         name,
@@ -41,9 +41,9 @@ pub fn name_in(unit: Unit, name: &'static str, help: &'static str) -> Name {
     }
 }
 
-/// Writes families. One without any value is left out.
+/// Writes families of metrics. A family without any value is left out.
 pub struct Families<'a> {
-    /// Where they are written.
+    /// The encoder to which the families are written.
     pub encoder: DescriptorEncoder<'a>,
     /// If false, a histogram has only the bucket `+Inf`, which the formats require.
     pub has_buckets: bool,
@@ -69,7 +69,7 @@ macro_rules! write_family {
 }
 
 impl Families<'_> {
-    /// What goes up and down.
+    /// Writes a family of gauges: values that can rise and fall.
     pub fn gauge<L: EncodeLabelSet, V: EncodeGaugeValue>(
         &mut self,
         name: Name,
@@ -79,7 +79,7 @@ impl Families<'_> {
             .encode_gauge(&value))
     }
 
-    /// What only grows.
+    /// Writes a family of counters: values that only grow.
     pub fn counter<L: EncodeLabelSet, V: EncodeCounterValue>(
         &mut self,
         name: Name,
@@ -91,7 +91,7 @@ impl Families<'_> {
         ))
     }
 
-    /// How long something took.
+    /// Writes a family of latency histograms.
     pub fn histogram<L: EncodeLabelSet>(
         &mut self,
         name: Name,
@@ -117,7 +117,8 @@ pub fn seconds(nanoseconds: u64) -> f64 {
     nanoseconds as f64 / 1e9
 }
 
-/// Ends in seconds, and how many were not above it and above the one before.
+/// The exported buckets. Each has its upper bound in seconds, and the number of operations between the previous bound and this
+/// one.
 fn buckets(latency: &Latency) -> Vec<(f64, u64)> {
     let mut buckets = Vec::new();
     let mut count = 0;

@@ -1,4 +1,4 @@
-//! What a monitoring system reads: figures, health, space, fences and jobs, as Prometheus takes them.
+//! Metrics for Prometheus and OpenMetrics: I/O counters, health, space, fences and jobs.
 
 mod checksums;
 mod computers;
@@ -27,33 +27,33 @@ use prometheus_client::registry::{Registry, Unit};
 use crate::health::Facts;
 use crate::usage::Sample;
 
-/// Everything that there is to tell, at one moment.
+/// The data for one scrape.
 #[derive(Debug)]
 pub struct Metrics {
-    /// What the counters say.
+    /// The I/O counters of the volumes and devices.
     pub sample: Sample,
-    /// What there is, and how it is.
+    /// The state of the pool, its volumes and its servers.
     pub facts: Facts,
-    /// What that means.
+    /// The problems that were found in `facts`.
     pub health: Health,
-    /// Fences since the daemon started. A tenant is not told.
+    /// The number of fences since the daemon started. `None` in a tenant's view.
     pub fences: Option<Fences>,
     /// How many sessions there are.
     pub sessions: usize,
-    /// How many of them standbys forward.
+    /// How many of the sessions are forwarded by standbys.
     pub forwarded_sessions: usize,
 }
 
 impl Metrics {
-    /// The text in a format.
+    /// Encodes all metrics in `format`.
     ///
     /// # Errors
-    /// None: nothing that is written to memory fails.
+    /// None in practice, because writing to a string does not fail.
     pub fn text(self, format: MetricsFormat) -> Result<String, Failure> {
         self.text_without(format, Vec::new())
     }
 
-    /// The same without some details.
+    /// Like [`Metrics::text`], but leaves out the details in `without`.
     ///
     /// # Errors
     /// As for [`Metrics::text`].
@@ -124,7 +124,7 @@ fn word(kind: Kind) -> &'static str {
     }
 }
 
-/// The kinds of operations that there were.
+/// The counters of each kind of operation that has occurred, with the kind's label.
 fn kinds(figures: &figures::Figures) -> impl Iterator<Item = (&'static str, Operations)> {
     let figures = *figures;
     let kinds = Kind::ALL.into_iter();
@@ -132,7 +132,7 @@ fn kinds(figures: &figures::Figures) -> impl Iterator<Item = (&'static str, Oper
     kinds.filter(|(_, operations)| operations.count() > 0)
 }
 
-/// What moves data.
+/// The kinds of operations that transfer data.
 const MOVING: [Kind; 2] = [Kind::Read, Kind::Write];
 
 impl Metrics {

@@ -21,7 +21,7 @@ impl Metrics {
             ),
             [(NO_LABELS, u64::from(repair.state == RepairMode::On))],
         )?;
-        // The usual states are always there, so that graphs have no gaps.
+        // Report the usual states even with a count of zero, so that graphs have no gaps.
         let usual = [
             VolumeRepairState::Waiting,
             VolumeRepairState::Queued,

@@ -1,4 +1,4 @@
-//! The texts as a whole. What Prometheus says to them is in the end-to-end step `metrics`.
+//! Tests of the complete metrics text. The end-to-end step `metrics` checks that Prometheus accepts it.
 
 mod documentation;
 
@@ -119,7 +119,7 @@ fn metrics() -> Metrics {
 #[test]
 fn everything_is_told() {
     let text = metrics().text(MetricsFormat::Openmetrics).unwrap();
-    // The version is another one in each release.
+    // The version changes with each release, so keep it out of the snapshot.
     let text = text.replace(env!("CARGO_PKG_VERSION"), "VERSION");
     insta::assert_snapshot!(text);
 }

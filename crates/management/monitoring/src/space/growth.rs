@@ -1,18 +1,19 @@
-//! How fast thin volumes grow, and when they will have used up their space. The caller gives the time.
+//! Estimates how fast thin volumes grow, and when they will have used up their space. The caller passes in the time.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// The time between two samples that are kept. No rate is known from a shorter time.
+/// The minimum time between two stored samples, and the shortest time from which a rate is computed.
 const STEP: Duration = Duration::from_secs(10);
-/// The rate is measured over each of these times. The short one shows a burst, and the long one what comes at intervals.
+/// The rate is measured over each of these windows. The short one catches bursts, and the long one catches periodic writes.
 const WINDOWS: [Duration; 2] = [Duration::from_secs(300), Duration::from_secs(3600)];
-/// No later time is predicted.
+/// No prediction is made beyond this many seconds.
 const HORIZON_S: u64 = 365 * 86_400;
-/// The same until the samples span the short window. The first writes to a new volume say little about the next hours.
+/// The horizon while the samples do not span the short window yet. The first writes to a new volume say little about the next
+/// hours.
 const EARLY_HORIZON_S: u64 = 1800;
 
-/// The recent values of a figure in bytes.
+/// Samples of the used space over the last hour: the time, and the bytes in use.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Growth {
     samples: VecDeque<(Duration, u64)>,
@@ -31,7 +32,8 @@ impl Growth {
         self.samples.retain(|(at, _)| now <= *at + WINDOWS[1]);
     }
 
-    /// In how many seconds `free_bytes` will be used up, at the faster of the two rates. `None` if the figure does not grow.
+    /// In how many seconds `free_bytes` will be used up, at the faster rate of the two windows. `None` if the used space does not
+    /// grow, or if that time is beyond the horizon.
     pub(super) fn full_in_s(&self, now: Duration, used_bytes: u64, free_bytes: u64) -> Option<u64> {
         let horizon_s = match now >= self.samples.front()?.0 + WINDOWS[0] {
             true => HORIZON_S,

@@ -15,9 +15,9 @@ use volume_manager::pool::{GroupSpace, SpaceReport};
 
 use growth::Growth;
 
-/// A group stays low until it is this many percent below the threshold.
+/// A group stays low until its usage is this many percentage points below the threshold.
 const HYSTERESIS_PERCENT: u8 = 2;
-/// The room that any write fits into: the longest one, and the keys and the log of a new slab.
+/// Enough free space for any write: the longest write, plus the keys and the log of a new slab.
 const ROOM_FOR_A_WRITE_BYTES: u64 = 36 << 20;
 
 #[derive(Debug, Default)]
@@ -28,15 +28,16 @@ struct Known {
     was_blocked: bool,
 }
 
-/// Whether a group has too little room for writes. A write needs room for all of its chunks, so some may be left over. A guest
-/// that was paused writes no more, so the group stays full after a write has waited in vain.
+/// Whether a group has too little space for writes. A write needs space for all of its chunks, so a full group may have some
+/// left. After a write was blocked, the group stays full until clearly more is free, because a guest that was paused writes no
+/// more and would not be blocked again.
 fn is_full(group: &GroupSpace, was_blocked: bool) -> bool {
-    // A small group must be able to recover.
+    // The required free space scales with the group's size, so that a small group can recover.
     let share_bytes = group.size_bytes / if was_blocked { 4 } else { 100 };
     group.is_blocked || group.free_bytes < share_bytes.clamp(1, ROOM_FOR_A_WRITE_BYTES)
 }
 
-/// What is known from earlier reports.
+/// Tracks the level and the growth of each group of thin volumes, from one space report to the next.
 #[derive(Debug, Default)]
 pub struct SpaceWatch {
     groups: BTreeMap<Uuid, Known>,
@@ -46,9 +47,9 @@ pub struct SpaceWatch {
     with_jobs: Vec<Uuid>,
 }
 
-/// How much of a group's space the thin data takes that cannot go elsewhere: its own, and that of the groups that may use only
-/// its devices. Unlike the free space, this figure does not jump when a device, a slab or a thick volume is added.
-/// A group with a job is left out, because the chunks that the job moves are no growth.
+/// The thin data that must be stored on a group's devices, in bytes for each of the group's copies. That is the group's own data,
+/// and that of the groups that are restricted to its devices. Unlike the free space, this figure does not jump when a device, a
+/// slab or a thick volume is added. A group with a job is left out, because the chunks that a job moves are not growth.
 fn competing_bytes(group: &GroupSpace, all: &[GroupSpace]) -> u64 {
     let competes = |other: &&GroupSpace| {
         group.on.is_empty()
@@ -118,7 +119,7 @@ impl SpaceWatch {
                 .map(|it| it.uuid),
         );
         if with_jobs != self.with_jobs {
-            // The earlier samples are sums over other groups.
+            // The set of groups that `competing_bytes` sums has changed, so earlier samples are not comparable.
             for known in before.values_mut() {
                 known.growth = Growth::default();
             }
@@ -132,7 +133,7 @@ impl SpaceWatch {
             let was_low = known.level != SpaceLevel::Good && is_same_threshold;
             let margin = if was_low { HYSTERESIS_PERCENT } else { 0 };
             described.level = if group.is_cut_off || group.is_loading && !group.is_blocked {
-                // Its free space is not known at the moment.
+                // The group's free space is not known at the moment, so keep its level.
                 known.level
             } else if is_full(group, known.was_blocked) {
                 SpaceLevel::Full

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use super::Finding;
 use crate::health::CredentialFacts as Facts;
 
-/// A receiver or another server may be away this long, for instance while it restarts.
+/// The grace period for a receiver or another server that cannot be reached, for instance while it restarts.
 const RESTART: Duration = Duration::from_secs(10);
 
 fn token(token: &Expiring) -> Finding {
@@ -94,7 +94,7 @@ pub(super) fn alerts(facts: &Facts) -> Vec<Finding> {
     found
 }
 
-/// The health of a standby, with these problems added.
+/// Adds the problems of alerts and credentials to the health of a standby.
 pub fn with_alerts(health: Health, facts: &Facts) -> Health {
     let now = Timestamp::now();
     let problems = alerts(facts).into_iter().filter_map(|finding| {

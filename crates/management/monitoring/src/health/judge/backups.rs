@@ -8,7 +8,7 @@ use jiff::Timestamp;
 
 use super::Finding;
 
-/// One problem for each directory, although several choices of volumes may be backed up to it.
+/// At most one finding for each backup directory, even if several sets of volumes are backed up to it.
 pub(super) fn findings(all: &[BackupState], now: Timestamp) -> Vec<Finding> {
     let mut found = Vec::from_iter(all.iter().filter_map(|it| finding(it, now)));
     found.sort_by(|a, b| a.id.cmp(&b.id));

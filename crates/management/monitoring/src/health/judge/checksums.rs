@@ -9,12 +9,12 @@ use volume_manager::volume::checksums::MemoryUse;
 
 use super::{Finding, PASSING};
 
-/// The figures of the checksums of all volumes.
+/// The checksum statistics of all volumes together.
 #[derive(Clone, Copy, Debug)]
 pub struct ChecksumFigures {
-    /// What they have found since the pool was opened.
+    /// The errors that checksums have found since the pool was opened.
     pub found: ChecksumCounters,
-    /// The memory that they use.
+    /// The memory that checksums use.
     pub memory: MemoryUse,
 }
 

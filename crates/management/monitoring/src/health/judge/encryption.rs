@@ -7,10 +7,10 @@ use api::model::{Device, DeviceRole, DeviceStatus, Encryption};
 
 use super::{Facts, Finding};
 
-/// The daemon needs less time to ask about a device.
+/// The grace period for a device whose encryption is unknown. It is longer than the daemon needs to check a device.
 const UNKNOWN_FOR: Duration = Duration::from_secs(600);
 
-/// A device that is missing because it is locked. It is not to be replaced.
+/// Reports a device that is missing because its encryption is locked. The advice is to unlock it, not to replace it.
 pub(super) fn locked(device: &Device) -> Finding {
     let (name, reason) = (&device.name, device.reason.as_deref().unwrap_or_default());
     let place = device
@@ -25,7 +25,8 @@ pub(super) fn locked(device: &Device) -> Finding {
     ))
 }
 
-/// The devices that are there and not known to be encrypted, if the pool requires that.
+/// If the pool requires encryption, reports the devices that are not encrypted, and the available ones whose encryption is
+/// unknown.
 pub(super) fn unencrypted(facts: &Facts) -> Vec<Finding> {
     let is_required = facts
         .pool

@@ -29,22 +29,22 @@ pub struct QemuRegistrant {
     pub volume: String,
     /// The guest's initiator name.
     pub initiator: String,
-    /// What has become of its registration.
+    /// The state of the guest's registration.
     pub registration: Registration,
 }
 
-/// Whose the registration of such a guest is, from the best case to the worst.
+/// The state of a QEMU guest's registration, from the best case to the worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Registration {
-    /// It belongs to the current session, until that reconnects.
+    /// It belongs to the current session, and will be lost at the next reconnect.
     AtRisk,
     /// It belongs to a session that is gone.
     Lost,
-    /// It belongs to a session that is gone, and a reservation keeps the current one out.
+    /// It belongs to a session that is gone, and a reservation keeps the current session out.
     LockedOut,
 }
 
-/// One finding for each volume with stuck commands.
+/// The finding for a volume with stuck commands.
 pub fn stuck(stuck: &StuckIo) -> Finding {
     let what = format!(
         "I/O of {} on volume {} is stuck: the storage has not completed it",
@@ -61,7 +61,7 @@ pub fn stuck(stuck: &StuckIo) -> Finding {
     }
 }
 
-/// The daemon has waited for the state of its pool since `since`.
+/// The finding for a pool whose inspection began at `since`, and has not finished after `waited`.
 pub fn unresponsive(since: Timestamp, waited: Duration) -> Finding {
     let level = match waited >= STUCK_AFTER {
         true => Level::Critical,

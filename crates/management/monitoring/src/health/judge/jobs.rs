@@ -1,4 +1,4 @@
-//! Jobs that do not continue, where the findings about their volumes do not say so.
+//! Stalled and paused jobs that the findings about their volumes do not already cover.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ pub(super) fn with_replacement(finding: Finding, facts: &Facts) -> Finding {
     }
 }
 
-/// The stalled job that moves or copies a volume which has no other problem.
+/// Reports a stalled job that moves or copies a volume, if the volume has no other finding.
 pub(super) fn stalled_move(volume: &Volume) -> Option<Finding> {
     use JobKind::{AddMirror, Evacuate, Migrate, Replace};
     let job = volume.job.as_ref()?;
@@ -47,7 +47,7 @@ pub(super) fn held_up(job: &Job) -> Option<Finding> {
             let advice = "it is retried automatically; look at 'ringfence device list'";
             Some(Finding::new("job-stalled", &subject, Level::Warning, what).advise(advice))
         }
-        // The volume lacks redundancy, or is not usable.
+        // These pauses matter, because the volume lacks redundancy or is unusable until the job ends.
         (JobStatus::Paused, JobKind::Resync | JobKind::Rollback | JobKind::Receive) => {
             let what = format!("the {kind} job of volume {volume} is paused");
             let advice = format!(

@@ -7,7 +7,8 @@ use api::model::{Computer, ComputerRole, DeviceCause, DeviceStatus, Reachability
 use super::{Facts, Finding};
 use crate::health::causes::behind_link_of;
 
-/// The active server, if there are several other computers and `is_troubled` holds for each. One fault at its end explains that.
+/// Returns the active server if there are at least two other computers and `is_troubled` holds for all of them. A single fault at
+/// the active server's end is then the likely cause.
 fn common_end(
     computers: &[Computer],
     is_troubled: impl Fn(&Computer) -> bool,
@@ -17,7 +18,7 @@ fn common_end(
     active.filter(|_| others.len() >= 2 && others.into_iter().all(is_troubled))
 }
 
-/// The addresses at which a computer does not answer, although it does at another.
+/// The addresses at which a computer does not answer, joined by commas. Empty if the computer is unreachable altogether.
 fn down(computer: &Computer) -> String {
     let links = computer.links.iter().filter(|_| computer.reason.is_none());
     let down = links.filter(|link| link.state == Reachability::Unreachable);
@@ -82,7 +83,8 @@ fn dead_links(computers: &[Computer]) -> Vec<Finding> {
     each.collect()
 }
 
-/// Gives the problems of the computers and disks behind a bad link the advice for that link. Their own advice would blame them.
+/// Replaces the advice for the computers and disks behind a bad link with the advice for that link. Their own advice would point
+/// at the wrong part.
 pub(super) fn advise_behind_bad_links(found: &mut [Finding], facts: &Facts) {
     let computers = &facts.computers;
     let is_cut_off = |name: &str| {
@@ -160,7 +162,7 @@ pub(super) fn computers(facts: &Facts) -> Vec<Finding> {
             )));
             continue;
         }
-        // Guests have findings of their own.
+        // Risks that concern the guests' connections are reported by other findings.
         let is_about_guests = matches!(
             computer.risk_cause,
             Some(RiskCause::GuestsAtOwnAddress | RiskCause::GuestsLockedOut)
@@ -189,7 +191,8 @@ pub(super) fn computers(facts: &Facts) -> Vec<Finding> {
     found
 }
 
-/// A quorum device in a server fails together with the guests of that server, which is when it is needed.
+/// Reports quorum devices that are in a server although the pool has a witness. Such a device fails together with that server's
+/// guests, which is exactly when it is needed.
 fn quorum_devices(facts: &Facts) -> Vec<Finding> {
     let is_witness = |computer: &&Computer| computer.role == ComputerRole::Witness;
     let witnesses = facts.computers.iter().filter(is_witness);
@@ -208,7 +211,7 @@ fn quorum_devices(facts: &Facts) -> Vec<Finding> {
     found.collect()
 }
 
-/// The advice for a server or witness whose devices are all closed, as an interrupted `server remove` leaves them.
+/// The advice for a server or witness whose devices are all evacuating or evacuated, as after an interrupted `server remove`.
 fn evacuated(facts: &Facts) -> Option<String> {
     let is_closed = |name: &String| {
         let device = facts.devices.iter().find(|it| it.name == *name);

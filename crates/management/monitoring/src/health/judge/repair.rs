@@ -1,7 +1,7 @@
-//! Automatic repair that does not happen.
+//! Reports lost copies that automatic repair does not rebuild.
 //!
-//! There is one finding for each cause, however many volumes it concerns. A pool that does not repair itself is no problem as
-//! long as it has all its copies.
+//! There is one finding for each cause, however many volumes it concerns. Automatic repair that is turned off is not a problem as
+//! long as the pool has all its copies.
 
 use api::health::Level;
 use api::model::{Pool, Repair, RepairMode, VolumeRepair, VolumeRepairState as State};
@@ -11,7 +11,7 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::{Finding, PASSING};
 
-/// A suspension that is older was probably forgotten.
+/// A suspension of automatic repair that is older than this was probably forgotten.
 const FORGOTTEN: SignedDuration = SignedDuration::from_hours(24);
 
 pub(super) fn repair(pool: Option<&Pool>, now: Timestamp) -> Vec<Finding> {
@@ -67,7 +67,8 @@ fn held_up(repair: &Repair, state: State, volumes: &[&VolumeRepair]) -> Option<F
             "an older version made this pool; 'ringfence pool set --repair-after 10m' turns it on"
                 .to_owned()
         }
-        // It is on its way, an operator wants it so, or the lack of a source or a quorum is CRITICAL already.
+        // No finding is needed: the repair is in progress, or an operator has turned it off or suspended it, or the missing
+        // source or quorum is already reported as CRITICAL.
         State::Waiting
         | State::Queued
         | State::Running

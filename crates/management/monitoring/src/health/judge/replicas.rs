@@ -8,9 +8,10 @@ use api::time::rough_seconds_text;
 
 use super::Finding;
 
-/// A switch is a problem when it has lasted so long.
+/// The grace period for a switch of a replica group between sites.
 const SWITCH_GRACE: Duration = Duration::from_secs(30);
-/// The same for transfers that fail. A group with a long period would be late only after days.
+/// The grace period for failing transfers. They need their own finding, because a group with a long period would be reported as
+/// late only after days.
 const FAILURE_GRACE: Duration = Duration::from_secs(15 * 60);
 
 pub(super) fn of_sites(failure: &str) -> Finding {
@@ -48,7 +49,7 @@ fn why(group: &ReplicaGroup) -> String {
         .map_or_else(String::new, |failure| format!(": {failure}"))
 }
 
-/// Both sites have data of their own, or neither serves.
+/// Reports a group whose sites have diverged, or that neither site serves.
 fn role(group: &ReplicaGroup) -> Option<Finding> {
     let ReplicaGroup { name, site, .. } = group;
     if let Some((what, advice)) = group.open_choice() {

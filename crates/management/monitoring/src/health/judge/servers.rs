@@ -8,7 +8,8 @@ use api::peer_line::VALID;
 use super::local_disks::check_cable;
 use super::{Facts, Finding, Level};
 
-/// How long a standby may take to follow a change of the pool, if it would still serve every volume meanwhile.
+/// The grace period for the problems of a standby that would still take over. It may only be catching up with a change of the
+/// pool.
 const FOLLOWING: Duration = Duration::from_secs(3);
 
 /// How a pool is set up for failover.
@@ -16,13 +17,14 @@ const FOLLOWING: Duration = Duration::from_secs(3);
 pub struct Sharing {
     /// How many servers it has; 0 if it is not shared.
     pub servers: usize,
-    /// How many devices that all servers reach directly; 0 if the pool is made of local disks.
+    /// The number of devices that all servers reach directly; 0 if the pool is made of local disks.
     pub devices: usize,
-    /// How many pool addresses.
+    /// The number of pool addresses.
     pub addresses: usize,
-    /// Guests can have a path to each server, so the pool needs no address.
+    /// Whether guests can have a path to each server. The pool then needs no pool address.
     pub has_paths: bool,
-    /// Why a pool that is not shared is unreachable at some of them. In a shared pool these are problems of the serving server.
+    /// For a pool that is not shared: why some of its pool addresses do not work. A shared pool reports these as problems of the
+    /// active server.
     pub unreachable: Vec<String>,
 }
 
@@ -57,7 +59,8 @@ pub(super) fn sharing(sharing: &Sharing) -> Vec<Finding> {
 
 pub(super) fn servers(facts: &Facts) -> Vec<Finding> {
     let (servers, computers) = (&facts.servers, &facts.computers);
-    // A firewall of the active server stops only the connections that others open.
+    // The active server's firewall blocks only incoming connections. So if it cannot reach the other server's disks either, the
+    // fault is in the network.
     let has_cut_off_disk = |name: &str| {
         let mut own = facts
             .devices
@@ -65,7 +68,7 @@ pub(super) fn servers(facts: &Facts) -> Vec<Finding> {
             .filter(|it| it.server.as_deref() == Some(name));
         own.any(|it| it.state == DeviceStatus::Missing)
     };
-    // In a pool of several computers, their findings say more exactly why no server would take over.
+    // In a pool of local disks, the findings about its computers already say more exactly why no server would take over.
     let needs_standby = computers.len() < 2;
     let answers = |name: &str| {
         let mut online = computers
@@ -75,7 +78,7 @@ pub(super) fn servers(facts: &Facts) -> Vec<Finding> {
     };
     let active = servers.iter().find(|it| it.serving);
     let active = active.map_or("the active server", |it| &it.name);
-    // Right after a takeover the others have had no time to report.
+    // Right after a takeover, the other servers have had no time to report yet.
     let grace = |server: &ServerStatus| match server.seen_ms {
         None => VALID,
         Some(_) => Duration::ZERO,

@@ -19,7 +19,7 @@ const NOT_ZEROED: &str = "zeroing-stalled";
 /// How long a schedule may be late. It is late for a moment after each start of the daemon.
 const LATE: Duration = Duration::from_secs(30);
 
-/// A store that cannot be used. Guests need every kind of store except that of the checksums.
+/// Reports a store that cannot be used. That is critical for every kind of store except the checksums', which guests do not need.
 pub(super) fn of_store(store: &Volume, owner: &str) -> Option<Finding> {
     let has_lost_keys = store.keys.is_some_and(|keys| keys.current < keys.needed);
     let is_down =
@@ -39,7 +39,7 @@ pub(super) fn of_store(store: &Volume, owner: &str) -> Option<Finding> {
     })
 }
 
-/// A volume and its store may both report the store's failure.
+/// Removes duplicates, because a volume and its store may both report the store's failure.
 pub(super) fn once_each(findings: impl Iterator<Item = Finding>) -> impl Iterator<Item = Finding> {
     let mut seen = std::collections::BTreeSet::new();
     findings.filter(move |it| {
@@ -50,7 +50,7 @@ pub(super) fn once_each(findings: impl Iterator<Item = Finding>) -> impl Iterato
     })
 }
 
-/// The table or map in a store cannot get its duplicate.
+/// The finding for a store whose table or map could not be duplicated.
 pub fn single_map(store: &str, reason: &str) -> Finding {
     let what = format!(
         "the map in {store} is stored only once on each of its devices, and has no duplicate for a bad sector ({reason})"
@@ -59,7 +59,7 @@ pub fn single_map(store: &str, reason: &str) -> Finding {
         .advise("make room on its devices ('ringfence pool space') or bring them back; the duplicate is then written automatically")
 }
 
-/// A store lies in another server than its volume.
+/// The finding for a store that is on another server than its volume.
 pub fn misplaced_store(misplaced: &MisplacedStore) -> Finding {
     let MisplacedStore {
         store,
@@ -124,7 +124,7 @@ fn not_zeroed(name: &str, reason: &str) -> Finding {
     ))
 }
 
-/// A thin clone whose job has stalled although its snapshot can be read.
+/// Reports a thin clone whose job has stalled although its snapshot can be read. The cause is then a lack of space.
 fn without_room(clone: &Volume) -> Option<Finding> {
     let (name, job) = (&clone.name, clone.job.as_ref()?);
     let is_stalled = (job.job, job.state) == (JobKind::Clone, JobStatus::Stalled);

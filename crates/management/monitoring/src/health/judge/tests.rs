@@ -7,7 +7,7 @@ fn now() -> Timestamp {
     "2026-12-01T12:00:00Z".parse().unwrap()
 }
 
-/// The ids and levels of what is found.
+/// The ID and the level of each finding.
 fn found(facts: &Facts) -> Vec<(String, Level)> {
     let findings = judge(facts, now());
     for finding in &findings {
@@ -19,7 +19,7 @@ fn found(facts: &Facts) -> Vec<(String, Level)> {
         .collect()
 }
 
-/// An object of the model: a whole one with some fields changed.
+/// Builds an API object from the complete JSON `whole`, with the fields in `changes` replaced.
 fn changed<T: serde::Serialize + serde::de::DeserializeOwned>(whole: Value, changes: Value) -> T {
     let mut whole = whole;
     for (key, value) in changes.as_object().unwrap() {
@@ -478,7 +478,7 @@ fn a_standby_that_answers_but_cannot_report_is_not_to_be_removed() {
     assert!(answering.contains("firewall of a") && !answering.contains("remove"));
 }
 
-/// The server a is active. Each case has the links from it to b and c. A broken one has lost packets, and is silent now.
+/// Server a is active. Each case lists the state of its links to b and c. A "broken" link has lost packets, and is silent now.
 #[test]
 fn trouble_with_all_other_computers_is_the_fault_of_the_active_server() {
     let (cable_of_a, cable_of_b) = ("switch port of a", "switch port of b");

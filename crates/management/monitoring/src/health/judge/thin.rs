@@ -9,8 +9,8 @@ use api::time::rough_seconds_text;
 
 use super::Finding;
 
-/// The pool as a whole is short of space if it is within so many percent of its groups' level. The space that thin volumes leave
-/// free for keys makes up the difference.
+/// A shortage is reported for the whole pool only if the pool's usage is within this many percentage points of the threshold. The
+/// margin allows for the space that thin volumes leave free for keys.
 const NEAR_PERCENT: u64 = 5;
 
 const FREE_SPACE: &str = "delete volumes or snapshots, or run fstrim in the guests; 'ringfence pool space' shows what takes the space";
@@ -48,7 +48,7 @@ pub(super) fn findings(space: &PoolSpace) -> Vec<Finding> {
     found
 }
 
-/// Whether one more device may not help the group.
+/// Whether the group is mirrored or restricted to certain devices, so that adding one device may not help it.
 fn is_special(group: &ThinGroup) -> bool {
     group.copies > 1 || !group.on.is_empty()
 }
@@ -69,7 +69,7 @@ fn effect(is_blocked: bool) -> &'static str {
     }
 }
 
-/// How to give these groups more room.
+/// The advice for giving these groups more space.
 fn more_room<'a>(groups: impl Iterator<Item = &'a ThinGroup>) -> String {
     match groups.map(|group| group.copies).max() {
         Some(copies @ 2..) => format!(
@@ -89,7 +89,8 @@ fn of_pool(space: &PoolSpace, is_full: bool) -> Finding {
         );
         Finding::new("thin-full", "", Level::Critical, what)
     } else {
-        // The threshold applies to the figures of a group. Those of the pool include space that thin volumes cannot use.
+        // Report the figures of the fullest group, to which the threshold applies. The pool's figures include space that thin
+        // volumes cannot use.
         let low = space
             .groups
             .iter()
