@@ -72,7 +72,7 @@ mod thin;
 mod without_quorum;
 
 pub(super) const MIB: u64 = 1 << 20;
-/// A sector: what no crash tears.
+/// The size of a sector, the unit that a crash never tears.
 const BLOCK: u64 = block::SECTOR_BYTES as u64;
 const BOOT: Uuid = Uuid::from_u128(0xb007);
 
@@ -103,7 +103,7 @@ pub(super) fn keep(pool: &TestPool) -> block::simulation::Task<()> {
     spawn(async move { crate::keep(&pool).await })
 }
 
-/// A pool of disks of `mib`, named d0, d1, ..., with its keeper.
+/// Creates a pool and starts its keeper. The disks have the sizes `mib`, and are named d0, d1 and so on.
 pub(super) async fn pool(world: &SimWorld, mib: &[u64]) -> (TestPool, Arc<EventList>) {
     for size in mib {
         world.add(size * MIB, 512);
@@ -137,7 +137,7 @@ pub(super) fn request(name: &str, mib: u64, mirrors: usize, on: &[&str]) -> Crea
     }
 }
 
-/// Sleeps until `is` holds, for at most `seconds` of virtual time.
+/// Sleeps until `is` returns true. Panics after `seconds` of virtual time.
 pub(super) async fn until(world: &SimWorld, seconds: u64, what: &str, is: impl Fn() -> bool) {
     let clock = world.clock();
     for _ in 0..seconds * 20 {
@@ -149,7 +149,7 @@ pub(super) async fn until(world: &SimWorld, seconds: u64, what: &str, is: impl F
     panic!("{what}: not within {seconds} seconds");
 }
 
-/// Until an event comes that `is` says yes to.
+/// Waits until there is an event for which `is` returns true.
 pub(super) async fn event(
     world: &SimWorld,
     events: &EventList,
@@ -166,14 +166,14 @@ pub(super) async fn event(
     panic!("no {what}: {:#?}", events.all());
 }
 
-/// What a block may hold.
+/// The values that a block may hold. Each write fills its block with a new number.
 #[derive(Clone)]
 struct Sector {
-    /// The last acknowledged number.
+    /// The number of the last acknowledged write.
     acknowledged: u64,
-    /// Numbers of writes that were not answered, or with an error.
+    /// The numbers of the writes that have failed or have no answer yet.
     maybe: Vec<u64>,
-    /// What may be there after a power cut: (when, number) of what was durable last, and of what was acknowledged since.
+    /// The values that a power cut may leave, as (order, number): the last durable write, and all writes acknowledged since.
     since: Vec<(u64, u64)>,
 }
 
@@ -187,11 +187,11 @@ impl Default for Sector {
     }
 }
 
-/// What the blocks of a volume may hold.
+/// The values that each block of a volume may hold.
 #[derive(Clone, Default)]
 pub(super) struct Model {
     cells: Vec<Sector>,
-    /// Those that hold what no flush has covered.
+    /// The blocks with an acknowledged write that no flush has covered.
     unflushed: BTreeSet<usize>,
     next: u64,
 }
@@ -210,7 +210,7 @@ impl Model {
         self.unflushed.insert(block);
     }
 
-    /// It was read: it must be what it may be, and is read again.
+    /// Checks that a read has returned an allowed number. Later reads must return the same number.
     fn saw(&mut self, block: usize, number: u64) {
         let order = self.order();
         let cell = &self.cells[block];
@@ -225,13 +225,13 @@ impl Model {
         }
     }
 
-    /// The block was zeroed, by nobody who writes to it otherwise.
+    /// Records that the block was zeroed. No write to it may be in flight.
     pub(super) fn zeroed(&mut self, block: usize) {
         let order = self.order();
         self.is_now(block, order, 0);
     }
 
-    /// A flush that began at `order` has completed.
+    /// Records that a flush has completed. `order` is the position of its start among the operations.
     fn flushed(&mut self, order: u64) {
         self.unflushed.retain(|block| {
             let since = &mut self.cells[*block].since;
@@ -241,7 +241,7 @@ impl Model {
         });
     }
 
-    /// The power failed: what was not flushed may be there or not.
+    /// Records a power cut: each write that was not flushed may or may not have survived.
     pub(super) fn power_failed(&mut self) {
         for cell in &mut self.cells {
             let since = cell.since.iter().map(|(_, number)| *number);
@@ -249,7 +249,7 @@ impl Model {
         }
     }
 
-    /// The volume has this many blocks now.
+    /// Changes the number of blocks.
     pub(super) fn resize(&mut self, blocks: usize) {
         self.cells.resize_with(blocks, Sector::default);
         self.unflushed.retain(|block| *block < blocks);
@@ -262,7 +262,7 @@ pub(super) struct Client {
     volume: Arc<Volume<SimDevice>>,
     pub(super) model: Rc<RefCell<Model>>,
     stop: Rc<Cell<bool>>,
-    /// The load stays below this block.
+    /// [`Client::load`] uses only the blocks below this number.
     pub(super) limit: Rc<Cell<usize>>,
     pub(super) errors: Rc<Cell<u64>>,
     pub(super) writes: Rc<Cell<u64>>,
@@ -301,7 +301,7 @@ impl Client {
         }
     }
 
-    /// The same data seen through another opening of the volume.
+    /// A client with a copy of this client's model, for the same volume after it was reopened.
     pub(super) fn again(&self, volume: &Arc<Volume<SimDevice>>) -> Client {
         let client = Client::new(volume);
         let mut model = self.model.borrow().clone();
@@ -327,7 +327,7 @@ impl Client {
         let mut model = self.model.borrow_mut();
         let order = model.order();
         match result {
-            // One writer a block: what came before it is gone.
+            // Each block has only one writer, so this write replaces all earlier ones.
             Ok(()) => model.is_now(block, order, number),
             Err(_) => self.errors.set(self.errors.get() + 1),
         }
@@ -363,8 +363,8 @@ impl Client {
         }
     }
 
-    /// Writes, zeroes and reads until it is stopped: `writers` tasks, each with blocks of its own, a pause after each
-    /// operation.
+    /// Starts `writers` tasks that write, zero, flush and read until the client is stopped. Each task has its own blocks, and
+    /// sleeps for `pause` after each operation.
     pub(super) fn load(&self, world: &SimWorld, writers: usize, pause: Duration) {
         for writer in 0..writers {
             let client = self.clone();
@@ -414,12 +414,12 @@ impl Client {
         self.flush().await;
     }
 
-    /// Reads everything. Whatever is found must be allowed, and is from now on the only thing that is.
+    /// Reads all blocks, and checks them against the model. From then on, the model allows only the values that were read.
     pub(super) async fn check_all(&self) {
         self.check_all_of(0..self.volume.size_bytes()).await;
     }
 
-    /// As [`Client::check_all`], of a part.
+    /// As [`Client::check_all`], for a range of bytes.
     pub(super) async fn check_all_of(&self, range: std::ops::Range<u64>) {
         let mut at = range.start;
         while at < range.end {
@@ -471,7 +471,7 @@ async fn transfer_part<D: BlockDevice>(
     .await
 }
 
-/// Every attached plex holds the same bytes, by what is on the disks.
+/// Asserts that all attached plexes hold the same bytes. It reads the disks directly.
 pub(super) async fn plexes_are_the_same(
     world: &SimWorld,
     pool: &TestPool,
@@ -518,7 +518,7 @@ pub(super) async fn plexes_are_the_same(
     }
 }
 
-/// No job, nothing stale, nothing unsettled.
+/// Whether the volume has no job, and all its plexes are attached, up to date and settled.
 pub(super) fn is_whole(volume: &Volume<SimDevice>) -> bool {
     let record = volume.record();
     record.job.is_none()
@@ -531,7 +531,7 @@ pub(super) fn is_whole(volume: &Volume<SimDevice>) -> bool {
                 && volume.mirror().unsettled().is_empty())
 }
 
-/// A state of the keys that is known by its generation.
+/// A set of keys that is different for each `generation`.
 pub(super) fn keys(generation: u32) -> Keys {
     let nexus = Nexus {
         initiator: InitiatorPort {

@@ -25,7 +25,7 @@ fn summed(name: &str, mib: u64, on: &[&str]) -> CreateVolume {
     }
 }
 
-/// The volume `v` with checksums and one copy on each of `on`. All of it is written.
+/// Creates the volume `v` with checksums and one copy on each device of `on`, and writes all of it.
 async fn written(pool: &TestPool, mib: u64, on: &[&str]) -> (TestVolume, Client) {
     let volume = pool.volume_create(summed("v", mib, on)).await.unwrap();
     let client = Client::new(&volume);
@@ -83,7 +83,7 @@ async fn notices_damage(world: &SimWorld, pool: &TestPool, volume: &TestVolume, 
     matches!(read, Err(VolumeError::Damaged { .. }))
 }
 
-/// All data is right, and no copy of it was called damaged.
+/// Asserts that all data is right, and that no device has counted a checksum error.
 async fn is_intact(pool: &TestPool, client: &Client) {
     client.check_all().await;
     assert_eq!(client.errors.get(), 0);
@@ -92,7 +92,7 @@ async fn is_intact(pool: &TestPool, client: &Client) {
     }
 }
 
-/// All data is right, and damage is noticed in each MiB.
+/// Asserts that all data is right, and that damage is noticed in each MiB.
 async fn is_protected(world: &SimWorld, pool: &TestPool, client: &Client) {
     is_intact(pool, client).await;
     for at in (0..client.volume.size_bytes()).step_by(MIB as usize) {

@@ -14,7 +14,7 @@ fn is_refused<T>(result: Result<T, PoolError>) -> bool {
     }
 }
 
-/// Takes all the room that additions may take. Each volume's record then ends as close to its limit as it can.
+/// Fills the configuration until it refuses all additions. It also makes each volume's record as long as the pool allows.
 pub(super) async fn fill_up(pool: &TestPool) {
     for size in [1 << 18, 1 << 14, 1] {
         for count in 0.. {
@@ -40,7 +40,7 @@ fn a_full_configuration_still_revokes_fences_detaches_and_replaces() {
     let world = SimWorld::seeded(6301);
     world.run(async {
         let (pool, _) = pool(&world, &[256; 3]).await;
-        // There are more volumes than spare pages.
+        // Create more volumes than the configuration has spare pages.
         for number in 0..40 {
             let request = request(&format!("v{number}"), 1, 2, &["d0", "d1"]);
             pool.volume_create(request).await.unwrap();
@@ -117,7 +117,7 @@ fn the_advice_makes_a_full_configuration_larger() {
         assert_eq!((space.used_percent(), space.limited_by), (1, Vec::new()));
         client.check_all().await;
 
-        // The records would fit on a small device, but the reserve would not.
+        // The records would fit in the configuration area of a small device, but not together with the reserve.
         documents::keep(&pool, "schedules", "more", vec![0; 20 * 4000])
             .await
             .unwrap();

@@ -34,7 +34,8 @@ async fn sound_pool(world: &SimWorld) -> TestPool {
     pool
 }
 
-/// Wrong changes. Each has words of its problem, and the volumes that it concerns.
+/// Changes that make the records contradict each other. Each comes with words from the expected error, and with the volumes that
+/// it affects.
 fn bugs(config: &Config) -> Vec<(Change, &'static str, &'static str)> {
     let record = |name: &str| config.volumes.values().find(|it| it.name == name).unwrap();
     let of_b = |change: &dyn Fn(&mut VolumeRecord)| {
@@ -72,7 +73,8 @@ fn bugs(config: &Config) -> Vec<(Change, &'static str, &'static str)> {
     ]
 }
 
-/// Stores one of the [`bugs`], which is refused at first. Then it opens the pool again, and gives it to `check`.
+/// Checks that a commit of one of the [`bugs`] is refused, and then forces it in. It opens the pool again, and passes it to
+/// `check`.
 fn with_bug(number: usize, check: impl AsyncFn(&SimWorld, TestPool)) {
     ACTS_AS_RELEASE.set(true);
     let world = SimWorld::seeded(1);
@@ -96,7 +98,7 @@ fn with_bug(number: usize, check: impl AsyncFn(&SimWorld, TestPool)) {
         (world.after(Stop::Kill, 1), words, concerned)
     });
     world.run(async {
-        // The opening must detach a copy of the mirror.
+        // d2 is missing, so opening the pool must commit the detach of a copy of the mirror.
         let (pool, _) = open(&world, &[0, 1]).await;
         keep(&pool);
         world.clock().sleep(2 * TICK).await;
@@ -126,7 +128,7 @@ fn a_new_contradiction_is_refused_and_a_stored_one_stops_only_its_volumes() {
             let mirror = pool.volume("m").unwrap();
             assert!(mirror.record().plexes.iter().any(|it| !it.is_attached()));
             mirror.write(0, filled(1)).await.unwrap();
-            // A grant is such a change, also for a volume that is not served.
+            // The settings can still be changed, as a grant needs, even for a volume that is not served.
             for volume in pool.volumes() {
                 let changed = pool.change_settings(&volume, |record| {
                     record.pool_verify.is_exempt = true;

@@ -1,4 +1,4 @@
-//! Crashes in the middle of everything: what a restart finds, and that it goes on or rolls back by itself.
+//! Crashes during each kind of job. After the restart no data is lost, and the job continues or rolls back without a command.
 
 use super::*;
 use block::simulation::Stop;
@@ -57,7 +57,7 @@ async fn run_story(story: Story, pool: &TestPool, world: &SimWorld) {
             clock
                 .sleep(Duration::from_millis(world.chance(0..200)))
                 .await;
-            // It may be done already.
+            // The cancellation fails if the job has already ended.
             let _ = jobs::control(pool, "v", JobControl::Cancel).await;
         }
         Story::Detach => {
@@ -78,7 +78,7 @@ async fn run_story(story: Story, pool: &TestPool, world: &SimWorld) {
     }
 }
 
-/// Fails a device, and returns a moment before its copy is rebuilt, or when that has begun.
+/// Fails a device, and returns just before its copy is rebuilt. For `RepairAbandoned`, it returns when the rebuild has begun.
 async fn begin_repair(story: Story, pool: &TestPool, world: &SimWorld) {
     let after = pool_config::RepairAfter::Seconds(1);
     repair::set_after(pool, after).await.unwrap();
@@ -95,7 +95,7 @@ async fn begin_repair(story: Story, pool: &TestPool, world: &SimWorld) {
     }
 }
 
-/// What the records do not have is free, and nothing else.
+/// Checks that the free space of each device is exactly the space that no volume's record uses.
 pub(super) async fn space_adds_up(pool: &TestPool) -> Result<(), String> {
     let mut used: BTreeMap<Uuid, u64> = BTreeMap::new();
     for volume in pool.volumes() {
@@ -148,7 +148,7 @@ fn one_crash(story: Story, seed: u64, stop: Stop) {
             spawn(async move { run_story(story, &pool, &world).await })
         };
         let longest = match story {
-            // The keeper looks once a second.
+            // The keeper scans once a second.
             Story::RepairAbandoned => 1_500_000,
             _ => 700_000,
         };
@@ -206,7 +206,7 @@ fn one_crash(story: Story, seed: u64, stop: Stop) {
         plexes_are_the_same(&world, &pool, &volume).await;
         client.check_all().await;
         for _ in 0..60 {
-            // What the keeper still does with keys may hold some for a while.
+            // The keeper may still be moving keys, which holds some space for a while.
             world.clock().sleep(Duration::from_secs(1)).await;
             if space_adds_up(&pool).await.is_ok() {
                 break;

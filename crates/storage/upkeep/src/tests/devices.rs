@@ -43,7 +43,7 @@ fn a_device_that_dies_is_detached_without_an_error_and_resynchronized_when_it_is
             world.clock().sleep(Duration::from_secs(2)).await;
             assert!(client.writes.get() > before + 100, "the load goes on");
             assert_eq!(client.errors.get(), 0);
-            // The keys found a third device long ago; those on d1 went elsewhere or wait.
+            // Meanwhile the replica of the keys on d1 has either moved to another device, or is waiting for d1.
             world.revive(1);
             devices::online(&pool, "d1", source(&world, 1))
                 .await
@@ -124,7 +124,7 @@ fn what_hangs_in_one_volume_holds_up_no_other() {
             .await
             .unwrap();
         }
-        // The only copies of five volumes hang, in the middle of being copied.
+        // This disk has the only copies of five volumes, and hangs while they are being copied.
         world.hang(4);
         world.clock().sleep(Duration::from_secs(30)).await;
         jobs::add_mirror(&pool, "v", &names(&["d1"]), None)
@@ -174,7 +174,7 @@ fn the_last_copy_is_never_detached() {
         .unwrap_err()
         .to_string();
         assert!(error.contains("only valid copy"), "{error}");
-        // Errors of the last copy are the client's, and it works on when they are gone.
+        // An error of the last copy is returned to the client. The copy works again when the errors stop.
         world.fail(0, false, true, false);
         assert!(!client.write(3).await);
         world.fail(0, false, false, false);
@@ -206,7 +206,7 @@ fn without_a_quorum_of_the_configuration_writes_are_refused_and_not_lost() {
         .await;
         client.check(1).await;
         assert_eq!(client.errors.get(), 1, "it is still read");
-        // What was not acknowledged may be there or not; what was is.
+        // Every acknowledged write must be there after a restart. The refused write may or may not be.
         let (again, _) = {
             let world = world.clone();
             world.revive(1);
@@ -241,7 +241,7 @@ fn a_device_that_is_missing_at_open_is_detached_before_anything_is_served() {
         let volume = pool.volume("v").unwrap();
         assert_eq!(volume.fault(), None);
         assert!(!volume.record().plexes[1].is_attached());
-        // By the names that people know.
+        // The message has the device's name, not its UUID.
         let fault = pool.volume("w").unwrap().fault().unwrap();
         assert_eq!(fault, "device d1 is missing");
         let detached = events.all();
@@ -321,7 +321,7 @@ fn keys_go_elsewhere_at_once_when_a_device_is_lost_and_are_repaired_when_it_come
         .await;
         assert!(on(&pool, spare) && !on(&pool, lost));
         region.commit(&keys(3)).await.unwrap();
-        // One that only hangs for a while is repaired where it is.
+        // A replica whose device hangs only for a while is repaired in place.
         let hung: usize = spare[1..].parse().unwrap();
         world.hang(hung);
         region.commit(&keys(4)).await.unwrap();
@@ -368,7 +368,7 @@ fn a_witness_that_stayed_behind_is_replaced_and_one_that_is_not_needed_is_left()
     let world = SimWorld::seeded(26);
     world.run(async {
         let (pool, _) = pool(&world, &[64, 64]).await;
-        // Too small would not do: a witness has the size of the largest configuration there may be.
+        // A tiebreaker must be large enough for the largest possible configuration.
         world.add(volume_manager::pool::WITNESS_BYTES, 512);
         world.add(volume_manager::pool::WITNESS_BYTES, 512);
         devices::witness_add(&pool, source(&world, 2))
@@ -381,7 +381,7 @@ fn a_witness_that_stayed_behind_is_replaced_and_one_that_is_not_needed_is_left()
         assert_eq!(volume.record().keys.len(), 3);
         pool.close().await.unwrap();
         drop((pool, volume));
-        // Carried to another computer without the witness.
+        // The disks move to another server, without the tiebreaker.
         let (pool, events) = open(&world, &[0, 1]).await;
         keep(&pool);
         world.clock().sleep(Duration::from_secs(5)).await;
@@ -398,7 +398,7 @@ fn a_witness_that_stayed_behind_is_replaced_and_one_that_is_not_needed_is_left()
         assert_eq!(gone.len(), 1, "{gone:?}");
         assert!(gone[0].volumes.is_empty() && !gone[0].present, "{gone:?}");
         devices::remove(&pool, &gone[0].name).await.unwrap();
-        // A third disk: the witness is not needed, and its replica goes there.
+        // With a third disk, the tiebreaker is no longer needed, and its replica of the keys moves to that disk.
         world.add(64 * MIB, 512);
         devices::add(&pool, "d4", source(&world, 4)).await.unwrap();
         for _ in 0..100 {
@@ -417,7 +417,7 @@ fn a_witness_that_stayed_behind_is_replaced_and_one_that_is_not_needed_is_left()
     });
 }
 
-/// The file of the old one is found again when another has taken its place: one of them goes, whoever has keys by then.
+/// The old tiebreaker returns after a new one has replaced it. One of the two must leave the pool, whichever has keys by then.
 #[test]
 fn of_two_witnesses_one_stays() {
     for (seed, pause_s) in [(40, 0), (41, 20)] {
@@ -445,7 +445,7 @@ fn of_two_witnesses_one_stays() {
             devices::online(&pool, "witness", source(&world, 2))
                 .await
                 .unwrap();
-            // Keys of new volumes may go to either.
+            // The keys of new volumes may go to either tiebreaker.
             for name in ["w", "x", "y"] {
                 pool.volume_create(request(name, 4, 2, &["d0", "d1"]))
                     .await
@@ -517,7 +517,7 @@ fn one_device_after_the_other_fails_and_comes_back() {
     }
 }
 
-/// The volume with its only copy there is opened anew with the device, as after a crash: no restart is needed.
+/// When the device with a volume's only copy returns, the volume is reopened as after a crash. The daemon needs no restart.
 #[test]
 fn a_device_with_the_only_copy_comes_back_with_a_volume_that_is_opened_anew() {
     for seed in 95..97 {
@@ -544,14 +544,14 @@ fn a_device_with_the_only_copy_comes_back_with_a_volume_that_is_opened_anew() {
             client.flush().await;
             client.load(&world, 3, PAUSE);
             world.clock().sleep(Duration::from_millis(50)).await;
-            // The device with the only copy of that loses a flush.
+            // A flush fails on d0, which has the only valid copy.
             world.fail(0, false, false, true);
             assert!(old.flush().await.is_err());
             world.fail(0, false, false, false);
             devices::online(&pool, "d0", source(&world, 0))
                 .await
                 .unwrap();
-            // Nothing reaches a device through the old object any more.
+            // No I/O reaches a device through the old `Volume` any more.
             let region = old.private_region().unwrap();
             assert!(region.commit(&keys(8)).await.is_err());
             assert!(!client.write(3).await);
@@ -563,7 +563,8 @@ fn a_device_with_the_only_copy_comes_back_with_a_volume_that_is_opened_anew() {
             let found = volume.private_region().unwrap().load().await.unwrap();
             assert_eq!(found, keys(7));
             assert!(events.any(|event| matches!(event, PoolEvent::VolumeReopened { .. })));
-            // What was flushed is there; what was not is old or new, and stays what it was read as.
+            // Flushed writes must be there. An unflushed block may have its old or its new data, but must not change once it was
+            // read.
             client.model.borrow_mut().power_failed();
             let client = client.again(&volume);
             client.check_all().await;
@@ -573,7 +574,7 @@ fn a_device_with_the_only_copy_comes_back_with_a_volume_that_is_opened_anew() {
                 .unwrap();
             until(&world, 60, "whole", || is_whole(&volume)).await;
             plexes_are_the_same(&world, &pool, &volume).await;
-            // With a copy elsewhere it is detached first, and taken back; the volume goes on.
+            // Now d1 has a copy too. So the copy on d0 is detached and attached again, and the volume is not reopened.
             world.fail(0, false, false, true);
             assert!(client.write(4).await);
             client.flush().await;
@@ -589,7 +590,7 @@ fn a_device_with_the_only_copy_comes_back_with_a_volume_that_is_opened_anew() {
             volume.flush().await.unwrap();
             plexes_are_the_same(&world, &pool, &volume).await;
             client.check_all().await;
-            // A start finds the same.
+            // A restart finds the same data.
             drop(pool);
             let (pool, _) = open(&world, &[0, 1, 2, 3]).await;
             let volume = pool.volume("v").unwrap();
@@ -599,7 +600,7 @@ fn a_device_with_the_only_copy_comes_back_with_a_volume_that_is_opened_anew() {
     }
 }
 
-/// Only in part: what is well elsewhere, and what is only there, are both there afterwards.
+/// The device has the only valid copy of half of the volume. After it returns, both halves must be intact.
 #[test]
 fn a_device_with_a_part_of_the_only_copy_comes_back_in_the_middle_of_a_resync() {
     for seed in 100..102 {
@@ -614,7 +615,7 @@ fn a_device_with_a_part_of_the_only_copy_comes_back_in_the_middle_of_a_resync() 
             client.fill().await;
             client.flush().await;
             devices::fail(&pool, "d1").await.unwrap();
-            // Half of it is only on d0 from then on.
+            // After these writes, only d0 has the current data of the first half.
             for block in (0..client.limit.get() / 2).step_by(8) {
                 assert!(client.write(block).await);
             }
@@ -632,7 +633,7 @@ fn a_device_with_a_part_of_the_only_copy_comes_back_in_the_middle_of_a_resync() 
             assert_eq!(paused.to, ["d1"]);
             assert!(!is_whole(&old), "there is something left to copy");
             world.fail(0, false, false, true);
-            // Whoever flushes first finds out.
+            // Either this flush or one of the client's gets the error, and fails the device.
             drop(old.flush().await);
             while devices::get(&pool, "d0").await.unwrap().online {
                 world.clock().sleep(PAUSE).await;
@@ -668,7 +669,7 @@ fn a_device_that_comes_back_may_be_what_the_configuration_lacks() {
         let client = Client::new(&volume);
         client.fill().await;
         devices::fail(&pool, "d0").await.unwrap();
-        // It hangs, so that there is no quorum; out of use it can be taken all the same, without waiting for ever.
+        // d1 hangs, so the configuration has no quorum. Failing d1 still takes it out of use, and does not wait for ever.
         world.hang(1);
         let hung = pool.volume_rename("v", "x").await;
         assert!(hung.is_err());
@@ -694,7 +695,7 @@ fn a_device_that_comes_back_may_be_what_the_configuration_lacks() {
     });
 }
 
-/// What a removed mirror had is given back in the background: whoever removes its device next is not told to come again.
+/// The space of a removed copy is freed in the background. Removing its device right afterwards must still succeed at once.
 #[test]
 fn a_device_is_removed_right_after_the_mirror_on_it() {
     let world = SimWorld::seeded(92);
@@ -715,7 +716,7 @@ fn a_device_is_removed_right_after_the_mirror_on_it() {
     });
 }
 
-/// Failing a device that the configuration needs is refused before anything is done.
+/// A request to fail a device that the configuration's quorum needs is refused, and changes nothing.
 #[test]
 fn a_device_that_the_quorum_needs_is_not_failed() {
     let world = SimWorld::seeded(93);
@@ -739,8 +740,8 @@ fn a_device_that_the_quorum_needs_is_not_failed() {
     });
 }
 
-/// Where the quorum goes between the two commits of a device that fails, the operator gets an error after a while, and
-/// the keeper finishes the detach when there is a quorum again.
+/// Failing a device takes two commits. If the quorum is lost between them, the operator gets an error after a while. The keeper
+/// finishes the detach when there is a quorum again.
 #[test]
 fn a_detach_that_cannot_be_recorded_is_told_and_finished_later() {
     let world = SimWorld::seeded(94);
@@ -752,7 +753,8 @@ fn a_detach_that_cannot_be_recorded_is_told_and_finished_later() {
             .unwrap();
         let client = Client::new(&volume);
         client.fill().await;
-        // The keeper cannot say that the plex on d1 failed: it holds the volume's plexes until it can.
+        // Without a quorum, the keeper cannot commit the detach of the plex on d1. It keeps the volume's plexes locked until it
+        // can.
         world.die(0);
         world.die(1);
         assert!(!client.write(3).await, "refused, not silent");
@@ -768,7 +770,7 @@ fn a_detach_that_cannot_be_recorded_is_told_and_finished_later() {
                 .is_err()
         );
         assert!(world.time() - began < Duration::from_secs(120));
-        // It was never found to have failed: it is simply there again.
+        // d0 was never recorded as failed, so it needs no command to be used again.
         world.revive(0);
         event(&world, &events, "detach", is_detached).await;
         assert!(client.write(3).await);

@@ -16,7 +16,8 @@ use volume_manager::pool::{devices, recover_keys, servers};
 
 const ALL: [usize; 3] = [0, 1, 2];
 
-/// Serves a copy of the disks elsewhere: in each of `openings` it writes data and keys `rounds` times. Returns its disks.
+/// Serves a copy of the disks elsewhere. It opens that pool `openings` times, and each time writes data and keys `rounds` times.
+/// Returns the images of its disks.
 fn drill(copy: &[Image], openings: u64, rounds: u32) -> Vec<Image> {
     let disks: Vec<usize> = (0..copy.len()).collect();
     let mut world = SimWorld::seeded(77);
@@ -46,14 +47,14 @@ fn drill(copy: &[Image], openings: u64, rounds: u32) -> Vec<Image> {
     disks.iter().map(|disk| world.image(*disk)).collect()
 }
 
-/// A mirror on d0 and d1 of three disks that was written after its snapshots were taken.
+/// A pool of three disks with a mirror on d0 and d1. The mirror was written after images of the disks were taken.
 fn original(seed: u64) -> (SimWorld, Site) {
     let world = SimWorld::seeded(seed);
     let site = world.run(site(&world, 3, &["d0", "d1"]));
     (world, site)
 }
 
-/// The disks after a stop, with those of `foreign` from `copy`.
+/// Kills the daemon, and replaces the disks `foreign` with their images from `copy`.
 fn mixed(world: &SimWorld, copy: &[Image], foreign: &[usize]) -> SimWorld {
     let next = world.after(Stop::Kill, 2);
     for disk in foreign {
@@ -66,7 +67,7 @@ fn sources(world: &SimWorld, disks: &[usize]) -> Vec<DeviceSource<SimDevice>> {
     disks.iter().map(|disk| source(world, *disk)).collect()
 }
 
-/// Opens the pool on computer `number`, as a server or alone, and serves it.
+/// Opens the pool and serves it. `claim` is the key of a server that takes it over, or `None` for a single server.
 async fn serve(
     world: &SimWorld,
     disks: &[usize],
@@ -98,7 +99,8 @@ async fn serve(
     Ok((pool.clone(), watch(&pool)))
 }
 
-/// Device d0 is failed for its history and cannot be brought online. The pool has its own data, keys and volumes.
+/// Asserts that d0 is failed because its history has diverged, and cannot be brought online. The pool must still have its own
+/// data, keys and volumes.
 async fn d0_is_refused(world: &SimWorld, pool: &TestPool, events: &EventList, client: &Client) {
     let written = landings(world, 0, COUNTER_OFFSET_BYTES);
     let volume = pool.volume("v").unwrap();
@@ -129,7 +131,7 @@ fn a_device_of_a_served_copy_is_failed_at_a_start_and_at_a_takeover() {
         site
     });
     let (known, own) = (servers::counters(&site.pool), world.image(0));
-    // For a shorter and a longer time than the original, and with many restarts.
+    // The copy is served for a shorter time than the original, for a longer time, and with many restarts.
     for (openings, rounds) in [(1, 0), (1, 12), (MAX_SPANS as u64 - 2, 0)] {
         let copy = drill(&site.snapshots, openings, rounds);
         for claim in [None, Some(2)] {
@@ -320,7 +322,7 @@ fn no_crash_absence_or_change_of_computer_looks_like_another_history() {
 #[test]
 fn a_server_that_missed_a_restore_and_its_acceptance_raises_no_alarm() {
     let (world, site) = original(1070);
-    // The first server alone knows one more opening.
+    // The first server opens the pool once more. The other server does not learn of that opening.
     let next = world.after(Stop::Kill, 4);
     let of_first = next.run(async {
         let (pool, _) = serve(&next, &ALL, Some(1), Counters::new()).await.unwrap();
@@ -473,7 +475,7 @@ fn a_copy_of_an_idle_pool_stays_refused_after_a_restart_and_the_original_does_no
     let known = servers::counters(&site.pool);
     let next = mixed(&world, &copy, &ALL);
     next.run(async { waits(&start(&next, &ALL, known.clone()).await.0) });
-    // Another computer may even have served the original meanwhile.
+    // The original is accepted even if another server has served it meanwhile.
     let mut back = mixed(&world, &own, &ALL);
     serve_once(&mut back, 3, &ALL, Counters::new());
     let back = back.after(Stop::Kill, 4);

@@ -1,5 +1,5 @@
-//! Devices that are evacuated: nothing new is put on them until somebody says so, over restarts too; and one whose
-//! evacuation came to nothing is like any other.
+//! An evacuated device gets no new data until an operator asks for that, even after a restart. A device whose evacuation did not
+//! finish is used like any other.
 
 use super::*;
 use block::simulation::Stop;
@@ -47,7 +47,7 @@ fn an_evacuated_device_takes_nothing_by_itself_until_it_is_taken_into_use() {
         assert_eq!(closed(&pool, "d2").await, Some(DeviceClosed::Emptying));
         no_job(&world, &pool).await;
         assert_eq!(closed(&pool, "d2").await, Some(DeviceClosed::Emptied));
-        // Three copies of the keys are wanted, and here would be room for the third.
+        // The volume wants three copies of its keys. d2 has room for the third, but must not get it.
         wait(&world, 30).await;
         assert!(!keys_on(&pool, "v").await.contains(&"d2".to_owned()));
         client.flush().await;
@@ -58,7 +58,7 @@ fn an_evacuated_device_takes_nothing_by_itself_until_it_is_taken_into_use() {
         wait(&world, 30).await;
         assert_eq!(closed(&pool, "d2").await, Some(DeviceClosed::Emptied));
         assert!(!keys_on(&pool, "v").await.contains(&"d2".to_owned()));
-        // It has the most room, and is not taken.
+        // d2 has the most free space, but the new volume does not go there.
         let other = pool.volume_create(request("w", 8, 1, &[])).await.unwrap();
         let d2 = devices::get(&pool, "d2").await.unwrap();
         assert_eq!(d2.volumes, [""; 0]);
@@ -88,9 +88,9 @@ fn what_is_named_is_opened_and_what_is_being_emptied_is_not() {
         pool.volume_create(request("v", 8, 1, &["d2"]))
             .await
             .unwrap();
-        // Nobody has anything on it: it is empty at once.
+        // No volume has data on d3.
         let begun = jobs::evacuate(&pool, "d3", None).await;
-        // But for keys, which are moved.
+        // The evacuation has only keys to move.
         begun.unwrap();
         no_job(&world, &pool).await;
         assert_eq!(closed(&pool, "d3").await, Some(DeviceClosed::Emptied));
@@ -110,7 +110,7 @@ fn what_is_named_is_opened_and_what_is_being_emptied_is_not() {
             let refused = refused.unwrap().to_string();
             assert!(refused.contains("being emptied"), "{refused}");
         }
-        // What is chosen by the pool goes elsewhere, and not to one that was emptied.
+        // When the pool chooses the devices, it avoids both d2, which is being emptied, and d3, which is empty.
         let chosen = pool.volume_create(request("w", 4, 1, &[])).await.unwrap();
         let on = |name: &'static str| {
             let (pool, chosen) = (pool.clone(), chosen.clone());
@@ -121,7 +121,7 @@ fn what_is_named_is_opened_and_what_is_being_emptied_is_not() {
             }
         };
         assert!(!on("d2").await && !on("d3").await);
-        // Whoever names it uses it.
+        // Naming an emptied device in a command opens it again.
         let named = pool
             .volume_create(request("x", 4, 1, &["d3"]))
             .await
@@ -147,7 +147,7 @@ fn an_evacuation_that_leaves_something_behind_leaves_the_device_open() {
                 .unwrap();
         }
         jobs::evacuate(&pool, "d2", Some(1 << 20)).await.unwrap();
-        // The first is cancelled, the other one goes on: it is being emptied still.
+        // The job of `v` is cancelled, but that of the other volume continues. So the device is still being emptied.
         jobs::control(&pool, "v", JobControl::Cancel).await.unwrap();
         assert_eq!(closed(&pool, "d2").await, Some(DeviceClosed::Emptying));
         no_job(&world, &pool).await;
@@ -158,7 +158,7 @@ fn an_evacuation_that_leaves_something_behind_leaves_the_device_open() {
         drop(pool);
         let (pool, _events) = open(&world, &[0, 1, 2, 3]).await;
         assert_eq!(closed(&pool, "d2").await, None);
-        // One that could not begin: nobody else has room.
+        // An evacuation that cannot begin, because no other device has room.
         pool.volume_create(request("more", 24, 1, &["d2"]))
             .await
             .unwrap();
@@ -176,7 +176,8 @@ fn an_evacuation_that_leaves_something_behind_leaves_the_device_open() {
     });
 }
 
-/// A device of which one volume stays does not leave the pool when that is moved away later, for another reason.
+/// A replacement is cancelled for one volume, so the device stays in the pool. It must not be removed when that volume later
+/// moves away for another reason.
 #[test]
 fn a_replacement_that_was_cancelled_in_part_does_not_take_the_device_away_later() {
     let world = SimWorld::seeded(263);
@@ -206,7 +207,7 @@ fn a_replacement_that_was_cancelled_in_part_does_not_take_the_device_away_later(
     });
 }
 
-/// What had its only copy on a dead device is named when that is replaced; when it was given up, the device can go.
+/// Replacing a dead device names the volumes that had their only copy on it. Once they are deleted, the device can be replaced.
 #[test]
 fn a_dead_device_is_replaced_when_what_was_lost_with_it_is_deleted() {
     let world = SimWorld::seeded(268);
@@ -239,8 +240,8 @@ fn a_dead_device_is_replaced_when_what_was_lost_with_it_is_deleted() {
     });
 }
 
-/// The computer stops between the end of the last job and the removal: the device would count for the majorities of the
-/// configuration for ever.
+/// The server stops after the last job has ended, but before the device is removed. If the restart did not remove the device, it
+/// would count towards the configuration's majority for ever.
 #[test]
 fn a_replaced_device_leaves_the_pool_after_a_restart() {
     let world = SimWorld::seeded(262);

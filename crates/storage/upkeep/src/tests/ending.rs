@@ -1,9 +1,9 @@
-//! The end of jobs when something has died meanwhile.
+//! The end of a job when a device has died or is slow.
 
 use super::*;
 use volume_manager::pool::{devices, jobs};
 
-/// A device that only new keys were to go to dies before they do: the job ends without it.
+/// A device that was to get only a new copy of the keys dies before it gets them. The job ends without that device.
 #[test]
 fn a_job_ends_although_a_device_for_its_new_keys_has_died() {
     let world = SimWorld::seeded(263);
@@ -42,7 +42,7 @@ fn a_job_ends_although_a_device_for_its_new_keys_has_died() {
     });
 }
 
-/// The device that the volume has left is slow to take its space back, or never does.
+/// The device that the volume has left is slow to deallocate the freed space, or hangs in doing so.
 #[test]
 fn what_needs_the_room_that_a_job_leaves_waits_for_it() {
     use block::simulation::{Effect, Fault, Operations};

@@ -21,7 +21,7 @@ fn a_volume_keeps_its_exact_size_while_it_grows_and_across_a_restart() {
         assert_eq!(volume.capacity_bytes(), SIZE_BYTES);
         assert!(pool.features_in_use().await.contains(&Feature::ExactSizes));
         volume.write(SIZE_BYTES - BLOCK, filled(7)).await.unwrap();
-        // Within the last 4 KiB, to their end, and beyond.
+        // The volume grows within its last 4 KiB, then to the end of those 4 KiB, and then beyond.
         for more_bytes in [512, 2048, MIB + 512] {
             pool.volume_grow("v", SIZE_BYTES + more_bytes)
                 .await

@@ -1,9 +1,9 @@
-//! A pool that was exported belongs to somebody else, and comes back as it is then.
+//! Another server may use an exported pool. An import must take the pool as that server has left it.
 
 use super::*;
 
-/// Space that was about to be given back is in use when the pool comes back: it had not been when it left, or whoever was to
-/// give it back comes late.
+/// Space is about to be freed when the pool is exported, and another server then uses it for a new volume. After the import it
+/// must not be erased, whether the freeing was requested before the export or only after the import.
 #[test]
 fn what_was_free_before_an_export_is_left_alone_after_the_import() {
     for is_late in [false, true] {
@@ -51,7 +51,7 @@ fn what_was_free_before_an_export_is_left_alone_after_the_import() {
     }
 }
 
-/// Who still has a device of the pool, such as a task that waited, begins nothing more on it.
+/// A task may still hold a device after the export. It must not be able to start I/O on it.
 #[test]
 fn nobody_writes_to_devices_of_an_exported_pool() {
     let world = SimWorld::seeded(261);

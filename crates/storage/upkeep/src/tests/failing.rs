@@ -24,7 +24,7 @@ fn keys_of(volume: &str, have: usize, need: usize) -> Loss {
     }
 }
 
-/// No data of the volume is on the device, and the configuration has enough without it: its keys have not.
+/// The device has no data of the volume, and the configuration keeps its majority without it. But the volume's keys do not.
 #[test]
 fn a_device_with_the_majority_of_keys_is_failed_only_when_that_is_meant() {
     let world = SimWorld::seeded(250);
@@ -70,7 +70,7 @@ fn a_device_with_the_majority_of_keys_is_failed_only_when_that_is_meant() {
             !info.online && failed.contains("although the keys of volume one"),
             "{failed}"
         );
-        // The data is served; a change of the keys is refused, and never answered as done.
+        // The data is still served. A change of the keys is refused, and never acknowledged.
         client.check_all().await;
         assert!(client.write(3).await);
         for volume in [&one, &two] {
@@ -96,7 +96,7 @@ fn a_device_with_the_majority_of_keys_is_failed_only_when_that_is_meant() {
     });
 }
 
-/// Two devices hold two of the three replicas each time: the second is refused while the first is away.
+/// Two devices have two of the three replicas of the keys. Failing the second is refused while the first is failed.
 #[test]
 fn the_second_of_two_devices_with_keys_is_refused_while_the_first_is_away() {
     let world = SimWorld::seeded(251);
@@ -117,7 +117,7 @@ fn the_second_of_two_devices_with_keys_is_refused_while_the_first_is_away() {
             let current = page_store::ReplicaHealth::Current;
             health.iter().all(|info| info.health == current)
         };
-        // Nothing was committed meanwhile, or it is repaired.
+        // The replica is either still current, because nothing was committed meanwhile, or it gets repaired.
         for _ in 0..60 {
             if current().await {
                 break;
@@ -128,7 +128,8 @@ fn the_second_of_two_devices_with_keys_is_refused_while_the_first_is_away() {
     });
 }
 
-/// With the only copy of a volume and with the majority of the configuration: each is told, and each can be had.
+/// The device has the only copy of a volume, and the configuration needs it for its majority. The operator is told of both
+/// losses, and can force them.
 #[test]
 fn the_last_copy_and_the_quorum_of_the_configuration_go_when_that_is_meant() {
     let world = SimWorld::seeded(252);
@@ -163,13 +164,13 @@ fn the_last_copy_and_the_quorum_of_the_configuration_go_when_that_is_meant() {
         assert!(events.any(
             |event| matches!(event, PoolEvent::DeviceFailed { device, .. } if device == "d1")
         ));
-        // The mirror goes on: that its plex takes no part was committed while that was possible.
+        // The mirror keeps working, because its plex on d1 was detached while the configuration still had a quorum.
         assert!(!both.record().plexes[0].is_attached());
         assert!(mirrored.write(3).await);
         assert!(!alone.write(3).await);
         let renamed = pool.volume_rename("both", "x").await;
         assert!(renamed.is_err(), "the configuration has no quorum");
-        // The next start knows of it.
+        // The failure is still known after a restart.
         drop(pool);
         let (pool, _events) = open(&world, &[0, 1, 2]).await;
         keep(&pool);
@@ -189,7 +190,7 @@ fn the_last_copy_and_the_quorum_of_the_configuration_go_when_that_is_meant() {
     });
 }
 
-/// The device of an idle copy dies and nobody notices: the other copy must not be given up for it.
+/// The device of an idle copy dies unnoticed. Removing the other copy must then be refused.
 #[test]
 fn the_last_copy_that_answers_is_not_given_up() {
     for hangs in [false, true] {
@@ -206,7 +207,7 @@ fn the_last_copy_that_answers_is_not_given_up() {
             client.flush().await;
             let clock = world.clock();
             clock.sleep(Duration::from_secs(10)).await;
-            // The configuration is looked at now and then, with reads: only what is written to fails.
+            // Only writes fail. The periodic check of the configuration would notice failing reads.
             let broken = if hangs {
                 Effect::Hang(None)
             } else {
@@ -221,7 +222,7 @@ fn the_last_copy_that_answers_is_not_given_up() {
             })
             .await;
             client.check_all().await;
-            // The one that is broken can go.
+            // The broken copy can be removed.
             jobs::remove_mirror(&pool, "v", WhichPlex::Any)
                 .await
                 .unwrap();
@@ -231,7 +232,7 @@ fn the_last_copy_that_answers_is_not_given_up() {
     }
 }
 
-/// The same for what a job has filled, which is the only copy that answers when the job is cancelled.
+/// The old copy has stopped answering unnoticed. Cancelling the job must then be refused, because that would drop the new copy.
 #[test]
 fn a_job_is_not_cancelled_when_only_its_copy_answers() {
     let world = SimWorld::seeded(254);
@@ -289,7 +290,7 @@ fn a_new_device_that_hangs_holds_up_nobody_else() {
         let client = Client::new(&volume);
         client.fill().await;
         world.add(64 * MIB, 512);
-        // It gets its label, and then does nothing more.
+        // The disk accepts the writes of its label, and then hangs.
         let hang = Fault::new(Effect::Hang(None)).on(Operations::CHANGES);
         world.inject(3, hang.after(2));
         let adding = devices::add(&pool, "d3", source(&world, 3)).await;

@@ -1,4 +1,4 @@
-//! What was written before a volume had a region log.
+//! Writes from before a volume had a region log.
 
 use super::*;
 use block::simulation::Stop;
@@ -18,8 +18,8 @@ async fn contents(volume: &Volume<SimDevice>) -> Vec<u64> {
     found
 }
 
-/// It is in no log, and nobody flushed it: where a crash takes it from the plex that it was written to, it must not come
-/// back from a copy.
+/// Such a write is in no log, and was never flushed. If a crash loses it on the first plex, it must not reappear from the new
+/// copy.
 #[test]
 fn what_a_crash_took_does_not_come_back_from_the_first_mirror() {
     for seed in random::any_seeds(0..400, 12) {
@@ -36,7 +36,7 @@ fn what_a_crash_took_does_not_come_back_from_the_first_mirror() {
                 })
                 .await
                 .unwrap();
-            // The job begins while a client writes: each place once, and nobody flushes.
+            // The job begins while a client writes. The client writes each block once, and never flushes.
             let writer = spawn({
                 let (volume, world) = (volume.clone(), world.clone());
                 async move {

@@ -1,4 +1,4 @@
-//! What is predicted of a takeover is compared with what an opening really serves. Also what else sharing changes in a pool.
+//! Compares the forecast of a takeover with the volumes that a real takeover serves. Also tests other effects of sharing a pool.
 
 use std::collections::BTreeSet;
 
@@ -147,7 +147,7 @@ fn a_forecast_judges_only_what_may_have_changed() {
         assert!(Client::new(&volumes[3]).write(0).await);
         world.clock().sleep(2 * TICK).await;
         assert_eq!(testing::forecast(&pool, &reached).await.1, 1);
-        // The only copy that the other server reaches goes away.
+        // Fail the only copy that the other server reaches.
         let record = volumes[3].record();
         let d1 = uuids(&pool, &[1]).await.pop_first().unwrap();
         assert!(record.plexes.iter().any(|plex| plex.is_on(d1)));

@@ -1,11 +1,12 @@
-//! Growth whose commit is found to have happened only later.
+//! A growth whose commit seems to fail, and is later found to have succeeded.
 
 use super::without_quorum::on_config;
 use super::*;
 use block::simulation::Effect;
 use volume_manager::pool::devices;
 
-/// Grows v with a commit that reaches one disk of three; nothing more can be committed until their faults are cleared.
+/// Grows `v` with a commit that reaches one disk of three. No further commit is possible until the faults of the other two are
+/// cleared.
 async fn grow_without_a_word(pool: &TestPool, world: &SimWorld, mib: u64) {
     for disk in [1, 2] {
         world.inject(disk, on_config(Effect::Error).after(1));
@@ -13,7 +14,8 @@ async fn grow_without_a_word(pool: &TestPool, world: &SimWorld, mib: u64) {
     assert!(pool.volume_grow("v", mib * MIB).await.is_err());
 }
 
-/// Whoever asked was told that it failed, initiators were told of no other capacity, and the region log has the old size.
+/// The growth is undone, because the operator got an error, initiators still know the old capacity, and the region log has the
+/// old size.
 #[test]
 fn a_growth_that_is_found_later_is_taken_back() {
     for mirrors in [1, 2] {
@@ -30,7 +32,7 @@ fn a_growth_that_is_found_later_is_taken_back() {
             grow_without_a_word(&pool, &world, 20).await;
             assert!(client.write(1).await);
             (1..3).for_each(|disk| world.clear_faults(disk));
-            // Whoever changes anything next finds it.
+            // The next commit discovers that the growth was committed.
             pool.volume_rename("v", "v").await.unwrap();
             assert_eq!(volume.size_bytes(), 8 * MIB);
             assert_eq!(devices::list(&pool).await[0].free_bytes, free);
@@ -57,7 +59,7 @@ fn a_growth_that_is_found_later_is_taken_back() {
     }
 }
 
-/// A copy that is away when its volume grows has anything in the new part, which begins within a region.
+/// A copy that is detached while its volume grows has arbitrary data in the new part. That part begins in the middle of a region.
 #[test]
 fn the_new_part_is_copied_to_a_copy_that_was_away() {
     for restart in [false, true] {
@@ -71,12 +73,12 @@ fn the_new_part_is_copied_to_a_copy_that_was_away() {
             };
             let volume = pool.volume_create(request).await.unwrap();
             devices::fail(&pool, "d3").await.unwrap();
-            // The keeper replaces the keys on it first, so that the next commit is that of the growth.
+            // Let the keeper replace the keys on d3 first, so that the next commit is that of the growth.
             world.clock().sleep(Duration::from_secs(10)).await;
             let start = volume.record().plexes[1].columns[0].extents[0].offset_bytes;
             world.overwrite(3, start + size_bytes, &vec![0xee; 24 << 20]);
             if restart {
-                // The commit is found by the next start only; until then the region log has the old size.
+                // Only the next start discovers the commit. Until then the region log has the old size.
                 grow_without_a_word(&pool, &world, 20).await;
                 (1..3).for_each(|disk| world.clear_faults(disk));
                 drop((pool, volume));

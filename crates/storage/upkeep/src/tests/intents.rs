@@ -1,10 +1,10 @@
-//! Atomic writes that fail: the volume goes on by itself when its devices do.
+//! After an atomic write has failed, the volume works again without a command as soon as its devices do.
 
 use super::*;
 use block::simulation::{Effect, Fault, Operations};
 use volume_manager::pool::devices;
 
-/// One write of the disk fails, whichever of an atomic write's it is; and with several copies, of one or of both.
+/// Each of the disk writes of an atomic write fails in turn, in volumes with one copy and with two.
 #[test]
 fn a_volume_takes_writes_again_after_an_atomic_write_that_failed() {
     let (mut failed, mut refused) = (0, 0);
@@ -26,7 +26,7 @@ fn a_volume_takes_writes_again_after_an_atomic_write_that_failed() {
                     world.inject(disk, fault.after(skip).times(2));
                 }
                 for block in 0..4 {
-                    // Each number that 13 divides is an atomic write.
+                    // The client uses an atomic write for each number that is a multiple of 13.
                     let next = client.model.borrow().next;
                     client.model.borrow_mut().next = next.next_multiple_of(13) + 12;
                     if !client.write(block).await {

@@ -11,7 +11,7 @@ fn is_done(event: &PoolEvent) -> bool {
     matches!(event, PoolEvent::JobDone { .. })
 }
 
-/// Every byte of a device is free.
+/// Whether a device has no volume, and all its space is free.
 async fn is_empty(pool: &TestPool, device: &str) -> bool {
     let info = devices::get(pool, device).await.unwrap();
     info.volumes.is_empty() && info.free_bytes == info.capacity_bytes
@@ -172,7 +172,7 @@ fn a_job_is_paused_resumed_slowed_and_cancelled() {
         assert_eq!(volume.record().plexes.len(), 1);
         clock.sleep(Duration::from_secs(5)).await;
         client.check_all().await;
-        // And again, without a rate.
+        // Start the job again, and remove its rate limit.
         jobs::add_mirror(&pool, "v", &names(&["d1"]), rate)
             .await
             .unwrap();
@@ -235,7 +235,7 @@ fn a_device_is_evacuated_and_replaced_under_load() {
         })
         .await;
         devices::remove(&pool, "d0").await.unwrap();
-        // And one in the place of another.
+        // Now replace a device with a new one.
         let disk = world.disks();
         world.add(64 * MIB, 4096);
         add(&pool, &world, disk).await;
@@ -256,7 +256,7 @@ fn a_device_is_evacuated_and_replaced_under_load() {
         )
         .await;
         assert!(devices::get(&pool, "d1").await.is_err());
-        // Although somebody still has it.
+        // The replaced device is closed, although this test still holds a handle to it.
         assert!(!replaced.is_online() && below.is_closed());
         for client in &clients {
             client.stop();
@@ -439,7 +439,7 @@ fn copies_are_compared_repaired_and_may_go_meanwhile() {
         assert!(clean.mismatches.is_empty());
         plexes_are_the_same(&world, &pool, &volume).await;
         client.check_all().await;
-        // It stops when it is cancelled, and ends in order when the other copy goes.
+        // A verification stops when it is cancelled, and ends cleanly when the other copy is removed.
         let verification = volume_manager::pool::jobs::Verification::begin(
             &pool,
             volume.clone(),
@@ -451,7 +451,7 @@ fn copies_are_compared_repaired_and_may_go_meanwhile() {
             (stopped.stopped, stopped.checked_bytes),
             (Some(job_engine::Stopped::Cancelled), 0)
         );
-        // At every moment: some of them in the middle.
+        // Remove the copy after various delays, so that some removals happen during the verification.
         let mut in_the_middle = 0;
         for delay_ms in random::Sample::one_in(4).of(1..16) {
             let removing = {
@@ -481,7 +481,7 @@ fn copies_are_compared_repaired_and_may_go_meanwhile() {
     });
 }
 
-/// The end of a job waits for whoever changes the keys: that may be the one who cancels it.
+/// The end of a job waits for the lock on the volume's keys. A cancellation of that job may get the lock first.
 #[test]
 fn a_job_that_is_cancelled_while_its_end_waits_leaves_no_keys_that_the_record_does_not_know() {
     let world = SimWorld::seeded(180);
@@ -507,7 +507,7 @@ fn a_job_that_is_cancelled_while_its_end_waits_leaves_no_keys_that_the_record_do
             let pool = pool.clone();
             spawn(async move { jobs::control(&pool, "v", JobControl::Cancel).await })
         };
-        // Everything is copied, and the end waits behind the one who cancels.
+        // Everything is copied, and the end of the job waits for the lock behind the cancellation.
         until(&world, 30, "copied", || {
             let record = volume.record();
             let mut plexes = record.plexes.iter();
@@ -539,7 +539,7 @@ fn keys_that_moved_before_a_crash_let_go_of_their_old_device_when_the_job_ends()
         for _ in 0..2 {
             world.add(64 * MIB, 512);
         }
-        // Without a keeper: the job comes as far as it is taken here.
+        // No keeper runs, so the job takes only the steps that this test performs.
         let (pool, _) = open(&world, &[]).await;
         for disk in 0..2 {
             add(&pool, &world, disk).await;
@@ -631,11 +631,11 @@ fn a_job_is_cancelled_after_keys_that_it_was_to_move_were_lost() {
     });
 }
 
-/// Keys come to a new disk by themselves; whoever uses it just then must not be told to try again.
+/// The keeper puts keys on a new disk without a command. A job that starts on that disk at the same moment must not be refused.
 #[test]
 fn a_job_begins_while_keys_come_to_the_new_disk() {
     let mut beside = 0;
-    // They come some 470 ms after the disk.
+    // The keys arrive about 470 ms after the disk was added.
     for delay in (4600..4800)
         .step_by(5)
         .map(|tenth| Duration::from_micros(tenth * 100))

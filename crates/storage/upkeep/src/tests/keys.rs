@@ -5,7 +5,7 @@ use page_store::ReplicaHealth;
 use volume_manager::pool::jobs::Migrate;
 use volume_manager::pool::{devices, jobs};
 
-/// A device that nobody uses may be dead without anybody knowing.
+/// An unused device may be dead without the pool having noticed.
 #[test]
 fn keys_go_to_a_device_that_works_when_another_one_turns_out_not_to() {
     for unused in 0..2 {
@@ -72,8 +72,8 @@ fn a_migration_leaves_no_fewer_copies_of_the_keys() {
     }
 }
 
-/// The only copy of the keys is on a device that is out of use when it is evacuated: the job goes on when that is back, without a
-/// command of an initiator.
+/// The only copy of the keys is on a device that is out of use when it is evacuated. The job continues when the device is back,
+/// without any command from an initiator.
 #[test]
 fn a_change_of_the_keys_that_was_cut_off_goes_on() {
     let world = SimWorld::seeded(244);
@@ -107,7 +107,8 @@ fn a_change_of_the_keys_that_was_cut_off_goes_on() {
     });
 }
 
-/// Four replicas where three are wanted, as a job may leave them, and one is lost: the loss of another must not stop it.
+/// A job may leave four replicas where three are wanted. If one of the four is lost, it must be removed, so that the keys survive
+/// the loss of another.
 #[test]
 fn a_lost_replica_more_than_there_should_be_leaves() {
     let world = SimWorld::seeded(242);
@@ -149,7 +150,7 @@ fn a_lost_replica_more_than_there_should_be_leaves() {
     });
 }
 
-/// Names of the devices with a current replica that counts, in order.
+/// The sorted names of the devices that have a replica of the keys. Asserts that all replicas are current.
 async fn current_on(volume: &Volume<SimDevice>) -> Vec<String> {
     let region = volume.private_region().unwrap();
     let health = region.health_now().await.unwrap();
@@ -186,7 +187,7 @@ fn a_migration_makes_a_copy_of_the_keys_on_each_device_it_names() {
         (&["d0"], &["d2", "d3", "d4"], &["d2", "d3", "d4"]),
         (&["d0"], &["d4"], &["d4"]),
         (&["d0", "d1", "d2"], &["d4"], &["d4"]),
-        // As many as of a new volume, beside the data.
+        // If no device is named, the keys get as many replicas as those of a new volume, and one is beside the data.
         (&["d0"], &[], &["d1", "d3", "d4"]),
     ] {
         let world = SimWorld::seeded(245);
@@ -218,7 +219,7 @@ fn a_migration_makes_a_copy_of_the_keys_on_each_device_it_names() {
     }
 }
 
-/// Where named devices cannot have the keys any other does; what stood in for one goes back when that is well.
+/// If a named device cannot have the keys, another device stands in. The replica moves back when the named device works again.
 #[test]
 fn named_devices_of_the_keys_are_preferred_and_not_needed() {
     let world = SimWorld::seeded(246);
@@ -247,7 +248,7 @@ fn named_devices_of_the_keys_are_preferred_and_not_needed() {
     });
 }
 
-/// Two replicas need each other: a third comes by itself.
+/// With two replicas the majority needs both, so the pool adds a third.
 #[test]
 fn two_named_devices_get_a_third_for_the_keys() {
     let world = SimWorld::seeded(247);
@@ -262,7 +263,8 @@ fn two_named_devices_get_a_third_for_the_keys() {
     });
 }
 
-/// Of two replicas both are needed: when one is lost and there is nowhere else, the other stays alone.
+/// With two replicas the majority needs both. So if one is lost and no other device can take a replica, the keys continue with a
+/// single one.
 #[test]
 fn an_evacuated_device_does_not_leave_keys_that_a_second_loss_ends() {
     let world = SimWorld::seeded(901);

@@ -1,18 +1,18 @@
-//! Disks that are well, and slow for a while.
+//! Healthy disks that are slow for a while.
 
 use super::*;
 use block::simulation::{Effect, Fault, Operations};
 use volume_manager::pool::jobs;
 
-/// The disk of a device.
+/// The number of the simulated disk behind a device.
 async fn disk_of(pool: &TestPool, device: Uuid) -> usize {
     let inner = pool.lock().await;
     let path = inner.devices()[&device].path();
     path.trim_start_matches("/disk").parse().unwrap()
 }
 
-/// A striped copy is taken from one of its devices: the one that is made in its place shares the other column with it, where
-/// clients write all the time. Nothing is copied there that could be given up and land after a later write.
+/// One device of a striped copy is evacuated. The replacement copy shares its other column with the old copy, and clients keep
+/// writing there. The job must not copy to that column: its write could time out, and then land after a later write of a client.
 #[test]
 fn nothing_is_copied_to_where_the_copy_that_is_replaced_has_its_data() {
     let world = SimWorld::seeded(400);
@@ -54,7 +54,7 @@ fn nothing_is_copied_to_where_the_copy_that_is_replaced_has_its_data() {
     });
 }
 
-/// A flush takes as long as there is something to write back.
+/// A flush is slow when the disk has much to write back. That is no reason to detach a copy.
 #[test]
 fn no_copy_goes_because_all_disks_take_long_to_flush() {
     let world = SimWorld::seeded(401);
@@ -77,7 +77,8 @@ fn no_copy_goes_because_all_disks_take_long_to_flush() {
     });
 }
 
-/// Each device takes its own time over many zeroes: they go there in pieces, so that the slower one does not count as hung.
+/// Devices differ in how long they take to zero a large range. So the range is zeroed in pieces, and the slower device does not
+/// count as hung.
 #[test]
 fn zeroes_go_to_a_mirror_in_pieces() {
     let world = SimWorld::seeded(402);
@@ -102,8 +103,8 @@ fn zeroes_go_to_a_mirror_in_pieces() {
     });
 }
 
-/// A copy lags behind while the log of the other one hangs: it cannot be taken out then, for that must be in the other log. It is
-/// as soon as that answers, and comes back.
+/// One copy lags while the region log of the other copy hangs. The lagging copy cannot be detached then, because that has to be
+/// recorded in the other log. It is detached as soon as that log answers, and later attached again.
 #[test]
 fn a_copy_that_could_not_be_taken_out_in_time_does_not_stay_half_way() {
     let world = SimWorld::seeded(403);

@@ -1,4 +1,4 @@
-//! Computers that reach the same devices, and the mark of the one that serves.
+//! Servers that reach the same devices, and the serving mark that the active one writes.
 
 use super::*;
 use block::simulation::Task;
@@ -21,7 +21,7 @@ async fn open_as(world: &SimWorld, disks: &[usize], server: Server) -> Result<Te
     ))
 }
 
-/// What a daemon runs; ends with the task.
+/// Runs the heartbeat, as a daemon does, until the returned task is cancelled.
 fn live(pool: &TestPool) -> Task<()> {
     let pool = pool.clone();
     spawn(async move { servers::run_heartbeat(&pool).await })
@@ -88,7 +88,8 @@ fn a_device_that_another_computer_serves_does_not_come_back() {
         let (first, life) = served(&world, 3).await;
         life.cancel();
         drop(first);
-        // Cut off from two of its disks, the one computer serves what the other one goes on without.
+        // The first server has lost two of its disks, and still writes its mark to the third. The second server serves the other
+        // two.
         let second = open_as(&world, &[0, 1], computer("stor2", 2))
             .await
             .unwrap();
@@ -238,7 +239,7 @@ fn a_device_that_hangs_is_left_alone_and_holds_up_no_mark() {
         let after = counters();
         assert!(after[0] >= before[0] + 9 && after[1] >= before[1] + 9);
         assert_eq!(world.device(0).in_flight(), waiting, "more is sent to it");
-        // Nor does a commit that waits: it has the pool's lock.
+        // A commit that waits while it holds the pool's lock does not delay the marks either.
         let lock = pool.lock().await;
         let before = counters();
         clock.sleep(Duration::from_secs(5)).await;

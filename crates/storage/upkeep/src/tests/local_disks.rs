@@ -32,7 +32,7 @@ fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// A volume as the daemon creates it in a pool of computers.
+/// A request for a volume with durable writes, as the daemon makes it in a pool of local disks.
 fn durable(name: &str, mib: u64, mirrors: usize, on: &[&str]) -> CreateVolume {
     CreateVolume {
         writes: Writes::Durable,
@@ -45,7 +45,7 @@ fn computer_of(path: &str) -> char {
     path.chars().next().unwrap()
 }
 
-/// Where everything of a pool is, by the paths of the disks.
+/// The disks that have a pool's copies, keys and votes. Disks are named by their paths.
 struct Places {
     config: Config,
     voters: Vec<String>,

@@ -3,7 +3,7 @@
 use super::*;
 use volume_manager::pool::jobs;
 
-/// Damages a sector of a plex, which is on the disk of its own number.
+/// Damages a sector of a plex. Plex `n` must be on disk `n`.
 fn rot(world: &SimWorld, volume: &Volume<SimDevice>, plex: usize, at: u64, byte: u8) {
     let place = volume
         .map()
@@ -55,7 +55,7 @@ fn without_a_majority_nothing_is_written_until_a_device_is_believed() {
                 rot(&world, &client.volume, plex, 4096, plex as u8 + 1);
             }
             if !damage::is_rot() {
-                // Only one version can be read, so nobody has to choose.
+                // Only one version can be read, so no operator has to choose.
                 let found = jobs::verify(&pool, "v", true).await.unwrap();
                 assert_eq!(
                     (found.repaired_bytes, found.undecided_bytes),

@@ -30,7 +30,7 @@ fn degraded(pool: &TestPool) -> usize {
     volumes.filter(is_degraded).count()
 }
 
-/// The numbers of degraded volumes that are seen until there are `goal`.
+/// Waits until `goal` volumes are degraded. Returns each count of degraded volumes that it has seen on the way.
 async fn steps_to(world: &SimWorld, pool: &TestPool, goal: usize) -> Vec<usize> {
     let (mut seen, limit) = (vec![degraded(pool)], world.time() + Duration::from_secs(60));
     while seen.last() != Some(&goal) {
@@ -54,14 +54,14 @@ fn a_lost_device_is_detached_from_all_volumes_in_one_commit_and_attached_in_few(
     let world = SimWorld::seeded(4901);
     world.run(async {
         let (pool, events) = mirrored(&world, 3, VOLUMES).await;
-        // These have region logs to write first.
+        // These volumes have dirty regions, so their region logs must be written before the detach.
         for volume in pool.volumes().iter().step_by(10) {
             assert!(Client::new(volume).write(0).await);
         }
         let before = commits(&pool).await;
         lose(&pool, "d1");
         assert_eq!(steps_to(&world, &pool, VOLUMES).await, [0, VOLUMES]);
-        // The other commit records that the device has failed.
+        // One commit detaches the plexes of all volumes, and the other records that the device has failed.
         assert_eq!(commits(&pool).await - before, 2);
         world.clock().sleep(Duration::from_secs(1)).await;
         let all = events.all();

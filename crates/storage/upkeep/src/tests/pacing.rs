@@ -1,4 +1,4 @@
-//! How fast copies go, and what they tell of it.
+//! The speed of copy jobs, and the progress that they report.
 
 use super::*;
 use volume_manager::pool::jobs::{JobControl, JobName, JobState};
@@ -17,7 +17,7 @@ async fn without_holes(volume: &Volume<SimDevice>) {
     volume.flush().await.unwrap();
 }
 
-/// Clients of another volume on the same disk feel a copy as much as those of the volume itself.
+/// A copy job slows the clients of other volumes on its disks as much as those of its own volume, so it yields to both.
 #[test]
 fn a_copy_gives_way_to_clients_of_other_volumes_on_its_disks() {
     let mut took = Vec::new();
@@ -51,7 +51,7 @@ fn a_copy_gives_way_to_clients_of_other_volumes_on_its_disks() {
     assert!(took[1] > 2 * took[0] && took[2] > 2 * took[0], "{took:?}");
 }
 
-/// The rate of an evacuation is for all of it, not for each volume.
+/// The rate of an evacuation applies to all its volumes together, not to each.
 #[test]
 fn volumes_that_leave_a_device_share_the_rate() {
     let world = SimWorld::seeded(271);
@@ -76,7 +76,7 @@ fn volumes_that_leave_a_device_share_the_rate() {
         world.clock().sleep(Duration::from_secs(10)).await;
         let all = done().await;
         assert!((15 * MIB..26 * MIB).contains(&all), "{all}");
-        // One that gets another rate has it for itself.
+        // A job that is given its own rate no longer shares the evacuation's rate.
         jobs::control(&pool, "b", JobControl::Rate(Some(4 * MIB)))
             .await
             .unwrap();
@@ -86,7 +86,7 @@ fn volumes_that_leave_a_device_share_the_rate() {
     });
 }
 
-/// Regions of large volumes take long: what is done of them shows.
+/// A region of a large volume takes long to copy, so the progress must advance within a region.
 #[test]
 fn a_copy_of_large_regions_gets_on() {
     let world = SimWorld::seeded(272);
@@ -97,7 +97,7 @@ fn a_copy_of_large_regions_gets_on() {
             .await
             .unwrap();
         assert_eq!(volume.record().region_bytes, 128 * MIB);
-        // It reports no holes, which the rate would not count.
+        // A hard disk reports no holes. Holes would be skipped without counting towards the rate.
         world.hard_disk(0, 1000 * MIB);
         let rate = Some(10 * MIB);
         jobs::add_mirror(&pool, "v", &names(&["d1"]), rate)

@@ -1,4 +1,4 @@
-//! Devices that are gone for good, and with them the majority of the configuration.
+//! Recovering a pool that has permanently lost the devices with the majority of its configuration.
 
 use reservation::LostUntil;
 
@@ -127,7 +127,7 @@ fn the_disk_that_is_left_goes_on_and_a_new_one_mirrors_it() {
     });
 }
 
-/// The disk and the witness that were left behind went on without the other one, and come back with what they did.
+/// The lost disk and the tiebreaker were served separately, and come back with their own changes. Those must be overwritten.
 #[test]
 fn what_comes_back_is_copied_to_and_never_believed() {
     let world = SimWorld::seeded(2);
@@ -173,7 +173,7 @@ fn what_comes_back_is_copied_to_and_never_believed() {
         .await;
         assert_eq!(pool.info().await.unwrap().config_members, 2);
         assert!(devices::witness_needed(&pool).await);
-        // From here on it counts: both are needed.
+        // From now on the returned disk votes again, so the pool needs both disks to open.
         drop(pool);
         let world = world.after(Stop::Kill, 3);
         assert!(
@@ -186,7 +186,7 @@ fn what_comes_back_is_copied_to_and_never_believed() {
     });
 }
 
-/// The disk that is left was being filled, or has nothing of a volume.
+/// The surviving disk has an incomplete copy of one volume, and no copy of the other.
 #[test]
 fn a_volume_without_a_complete_copy_waits_for_the_device_that_has_it() {
     let world = SimWorld::seeded(3);
@@ -238,7 +238,7 @@ fn a_volume_without_a_complete_copy_waits_for_the_device_that_has_it() {
     });
 }
 
-/// A crash at any write of a recovery: nothing has changed, or the pool opens from what is left.
+/// After a crash at any write of a recovery, either nothing has changed, or the pool opens from the surviving disks.
 #[test]
 fn crashes() {
     let world = SimWorld::seeded(4);
@@ -289,7 +289,8 @@ fn crashes() {
     assert!(before > 3 && after > 0, "{before} {after}");
 }
 
-/// What failed before is no vote: the pool could not be changed. But it is taken back when it is all that is left.
+/// A device that was recorded as failed gets no vote in a recovery, because the pool could not commit anything then. But it is
+/// used again if it is the only device left.
 #[test]
 fn a_device_that_failed_counts_only_alone() {
     let world = SimWorld::seeded(5);
@@ -300,7 +301,7 @@ fn a_device_that_failed_counts_only_alone() {
             .unwrap();
         devices::fail(&pool, "d1").await.unwrap();
         drop(pool);
-        // At the next start its copy is brought up to date, and then it is failed again.
+        // The next start updates d1's copy of the configuration, and then treats d1 as failed again.
         let world = world.after(Stop::Kill, 1);
         drop(open(&world, &[0, 1, 2, 3, 4]).await);
         for disks in [&[0, 1][..], &[1]] {

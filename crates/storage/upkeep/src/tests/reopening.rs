@@ -1,4 +1,4 @@
-//! Volumes that are opened anew in a running daemon: nothing of their earlier life reaches them.
+//! Volumes that are reopened in a running daemon. No I/O from before the reopening may reach them.
 
 use super::*;
 use block::simulation::{Effect, Fault, Operations};
@@ -12,7 +12,7 @@ fn place(volume: &Volume<SimDevice>, plex: usize, block: usize) -> std::ops::Ran
     at..at + BLOCK
 }
 
-/// A volume of which d0 has everything and d1 only a part; its resync is paused.
+/// Creates a volume with a complete copy on d0 and a partly stale one on d1. Its resync is paused.
 async fn half_copied(world: &SimWorld, pool: &TestPool) -> Client {
     let old = pool
         .volume_create(request("v", 16, 2, &["d0", "d1"]))
@@ -20,7 +20,7 @@ async fn half_copied(world: &SimWorld, pool: &TestPool) -> Client {
         .unwrap();
     let client = Client::new(&old);
     client.fill().await;
-    // What is dirty when a copy leaves has to be copied to it again.
+    // Wait until the log is clean. Regions that are dirty when a copy is detached would have to be copied to it again.
     until(world, 30, "idle", || old.mirror().dirty().is_empty()).await;
     let blocks = client.limit.get();
     devices::fail(pool, "d1").await.unwrap();
@@ -37,7 +37,7 @@ async fn half_copied(world: &SimWorld, pool: &TestPool) -> Client {
         record.plexes.iter().all(|plex| plex.is_attached())
     })
     .await;
-    // Until then, a write would make its region stale on d1.
+    // Until the old layout has drained, a write would make its region stale on d1.
     old.mirror().drained().await;
     let last = old.mirror().regions() - 1;
     let stale = old.mirror().stale_of(old.record().plexes[1].uuid).unwrap();
@@ -45,11 +45,11 @@ async fn half_copied(world: &SimWorld, pool: &TestPool) -> Client {
     client
 }
 
-/// d0 fails in a way that only opening it anew ends.
+/// Makes a flush fail on d0, so that the device stays failed until it is opened again.
 async fn lose_a_flush(world: &SimWorld, pool: &TestPool) {
     world.fail(0, false, false, true);
     let volume = pool.volume("v").unwrap();
-    // With a majority elsewhere it is no error.
+    // The commit itself succeeds if the keys have a majority on other devices.
     drop(volume.private_region().unwrap().commit(&keys(1)).await);
     while devices::get(pool, "d0").await.unwrap().online {
         world.clock().sleep(Duration::from_millis(1)).await;
@@ -65,7 +65,7 @@ fn a_write_that_is_stuck_does_not_reach_the_volume_that_is_opened_anew() {
         world.run(async {
             let (pool, _) = pool(&world, &[64; 4]).await;
             let client = half_copied(&world, &pool).await;
-            // Its region is dirty from here on, and valid on both.
+            // After this write, the block's region is dirty, and valid on both copies.
             let block = client.limit.get() - 1;
             assert!(client.write(block).await);
             let hang = Fault::new(Effect::Hang(None)).on(Operations::CHANGES);
@@ -77,7 +77,7 @@ fn a_write_that_is_stuck_does_not_reach_the_volume_that_is_opened_anew() {
             };
             world.clock().sleep(Duration::from_millis(100)).await;
             if world.going_wrong(1) == 0 {
-                // Its error came before d1 was asked.
+                // The write failed before it was sent to d1.
                 assert!(!writing.await);
                 return;
             }
@@ -106,8 +106,8 @@ fn a_write_that_is_stuck_does_not_reach_the_volume_that_is_opened_anew() {
     assert!(stuck > 0);
 }
 
-/// What was written and not flushed may be lost with the only copy of it that is believed: nobody is told that a flush
-/// succeeded because another copy, which is being filled, has done it.
+/// Unflushed writes may be lost with the only valid copy. A flush must not be acknowledged just because it succeeded on another
+/// copy that is still being filled.
 #[test]
 fn a_flush_that_is_under_way_when_the_volume_closes_does_not_succeed() {
     for seed in random::seeds(340..346, 2) {
@@ -142,7 +142,7 @@ fn a_flush_that_is_under_way_when_the_volume_closes_does_not_succeed() {
     }
 }
 
-/// The pool's lock is held while a volume is opened anew: a device that does not answer then is left out.
+/// The pool's lock is held while a volume is reopened, so a device that does not answer is left out.
 #[test]
 fn a_copy_that_hangs_while_the_volume_is_opened_anew_is_left_out() {
     for (seed, at) in [(310, 0), (311, volume::atomic_write::AREA_BYTES)] {
@@ -152,7 +152,7 @@ fn a_copy_that_hangs_while_the_volume_is_opened_anew_is_left_out() {
             let client = half_copied(&world, &pool).await;
             lose_a_flush(&world, &pool).await;
             let log = client.volume.record().plexes[1].log;
-            // An intent, or the region log.
+            // The read that hangs is that of an atomic write's intent, or of the region log.
             let at = log.offset_bytes + at;
             let hang = Fault::new(Effect::Hang(None)).on(Operations::READS);
             world.inject(1, hang.range(at..at + 4096).once());
@@ -204,7 +204,8 @@ fn the_only_copy_of_a_volume_that_hangs_at_the_start_keeps_no_other_from_being_s
         let (pool, _) = open(&world, &[0, 1, 2]).await;
         assert!(pool.volume("v").unwrap().fault().is_some());
         assert_eq!(pool.volume("w").unwrap().fault(), None);
-        // What was given up was a read; as long as it may be something else, the volume is not opened there.
+        // The abandoned operation is a read, but the pool treats it as a possible write. So the volume is not opened until it
+        // ends.
         assert!(pool.volume_reopen("v").await.unwrap().fault().is_some());
         world.resume(0);
         world.clock().sleep(Duration::from_secs(1)).await;
@@ -212,7 +213,8 @@ fn the_only_copy_of_a_volume_that_hangs_at_the_start_keeps_no_other_from_being_s
     });
 }
 
-/// Whoever prepares a job keeps the copies of all its volumes as they are: not for ever.
+/// An evacuation locks the plexes of all its volumes while it prepares their jobs. A hung device must not keep them locked for
+/// ever.
 #[test]
 fn a_device_that_hangs_while_it_is_evacuated_is_taken_out_of_its_mirrors() {
     for seed in 330..334 {
@@ -253,7 +255,7 @@ fn a_device_that_hangs_while_it_is_evacuated_is_taken_out_of_its_mirrors() {
             )
             .await;
             assert!(evacuating.await.is_err());
-            // Not as long as it may land in what a job writes there.
+            // A new job is refused while the hung write may still land on the log that the job would write.
             let refused = jobs::add_mirror(&pool, "s", &names(&["d2"]), None).await;
             assert!(refused.is_err());
             world.resume(0);
@@ -268,7 +270,7 @@ fn a_device_that_hangs_while_it_is_evacuated_is_taken_out_of_its_mirrors() {
     }
 }
 
-/// What its logs say is not known then: the copy that is left may be the one that misses something.
+/// The region logs of a volume that is not served are unknown, so the remaining copy might be the one that has missed writes.
 #[test]
 fn no_copy_is_taken_away_from_a_volume_that_is_not_served() {
     let world = SimWorld::seeded(330);

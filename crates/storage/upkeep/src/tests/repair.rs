@@ -43,7 +43,7 @@ async fn states(pool: &TestPool) -> Vec<RepairState> {
     volumes.into_iter().map(|volume| volume.state).collect()
 }
 
-/// Fails a device, and waits until the repair of `v` runs, so slowly that it takes minutes.
+/// Fails a device, waits until the repair of `v` has begun, and slows it down so that it takes minutes.
 async fn slow_repair(world: &SimWorld, pool: &TestPool, device: &str) {
     devices::fail_forced(pool, device).await.unwrap();
     let volume = pool.volume("v").unwrap();
@@ -90,7 +90,7 @@ fn a_new_pool_rebuilds_a_copy_after_ten_minutes_and_not_before() {
         assert_eq!(copies(&pool, "v").await, ["d0", "d2"]);
         assert_eq!(count(&events, "v: repair to d2 began"), 1);
         assert_eq!(count(&events, "v: repair done"), 1);
-        // The device is of use again when it is back.
+        // The device is open for new data again when it is back.
         let back = devices::online(&pool, "d1", source(&world, 1))
             .await
             .unwrap();
@@ -132,7 +132,7 @@ fn the_delay_continues_over_restarts() {
             .unwrap();
         world.after(Stop::Kill, 3)
     });
-    // No run lasts for ten minutes.
+    // No single run lasts for the delay of ten minutes, but the three together do.
     for is_repaired in [false, false, true] {
         world = world.run(async {
             let (pool, _) = open(&world, &[0, 2]).await;
@@ -166,7 +166,7 @@ fn the_delay_does_not_run_while_the_device_is_locked() {
             (RepairState::Waiting, None)
         );
         assert!(repair.reason.contains("locked"), "{}", repair.reason);
-        // The disk was pulled out.
+        // The disk is no longer reported as locked, as if it had been pulled out.
         repair::wait_for_locked(&pool, BTreeSet::new());
         sleep(&world, 590).await;
         assert_eq!(copies(&pool, "v").await, ["d0", "d1"]);
@@ -230,7 +230,7 @@ fn repair_keeps_to_the_named_devices_and_says_when_there_is_none() {
         );
         assert_eq!(confined.record().keys, keys);
 
-        // The replacement takes the place of d1 for both, although `v` has nothing there any more.
+        // d4 replaces d1 in the placement of both volumes, although `v` no longer has data on d1.
         pool.volume_delete("single").await.unwrap();
         jobs::replace(&pool, "d1", "d4", None).await.unwrap();
         until(&world, 60, "replaced", || is_whole(&confined)).await;

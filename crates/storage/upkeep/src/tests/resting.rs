@@ -1,4 +1,4 @@
-//! Volumes in which nothing is to be done are not looked at, and what gives the keeper work wakes them.
+//! The keeper does not scan volumes that need no work: they *rest*. Any change that causes work must wake them.
 
 use super::*;
 use block::simulation::{Effect, Fault, Operations};
@@ -16,7 +16,8 @@ async fn all_rest(world: &SimWorld, pool: &TestPool) {
     until(world, 20, "rest", || awake(pool).is_empty()).await;
 }
 
-/// A plain volume on d0 and a mirrored one on d1 and d2, at rest. What follows has to happen long before the clock marks them.
+/// Creates a plain volume on d0 and a mirrored one on d1 and d2, and waits until they rest. A test must finish long before the
+/// periodic timer marks them as changed.
 async fn resting(world: &SimWorld) -> (TestPool, Arc<EventList>, [Arc<Volume<SimDevice>>; 2]) {
     let (pool, events) = pool(world, &[64; 4]).await;
     let plain = pool.volume_create(request("plain", 2, 1, &["d0"])).await;
@@ -147,7 +148,7 @@ fn a_watcher_hears_of_every_volume_once_and_then_only_of_those_that_change() {
     world.run(async {
         let (pool, _, [plain, mirrored]) = resting(&world).await;
         let watcher = pool.watch_volumes();
-        // The clock reports LUNs that no volume has, too.
+        // The periodic timer also reports LUNs that no volume has.
         let changed = || {
             let luns = watcher.take().into_iter();
             luns.filter(|lun| *lun < 2).collect::<Vec<_>>()

@@ -85,7 +85,7 @@ async fn random_step(world: &SimWorld, pool: &TestPool, step: u64) {
     match kind {
         11 => drop(pool.volume_delete(name).await),
         12 | 13 => {
-            // As far as it goes, which fills devices to the last MiB.
+            // Grow the volume as far as possible, which fills devices to the last MiB.
             for more in [16, 8, 4, 2, 1] {
                 let size_bytes = pool.volume(name).unwrap().size_bytes() + more * MIB;
                 pool.volume_grow(name, size_bytes).await.ok();
@@ -124,7 +124,8 @@ async fn restore(world: &SimWorld, pool: &TestPool, wanted: Wanted<'_>, plan: &P
     pool.release_plan().await;
 }
 
-/// What became of one history: whether the search alone placed its volumes, and whether the backup needed a record.
+/// Runs one history, and restores its pool. Returns whether the search alone placed the volumes, and whether the backup needed a
+/// record of their placement.
 async fn history(world: &SimWorld) -> (bool, bool) {
     let old = new_pool(world).await;
     for step in 0..world.chance(10..40) {
@@ -174,7 +175,7 @@ async fn history(world: &SimWorld) -> (bool, bool) {
             assert!(request.on.is_empty() || used.all(|device| request.on.contains(device)));
         }
     }
-    // This is what the backup of an older version gets, which has no record.
+    // A backup of an older version has no record of the placement, and gets this plan.
     let without_record = found.clone().or_else(|| find_sharing(wanted, &rooms));
     for (request, plan) in requests.iter().zip(without_record.iter().cycle()) {
         check(request, plan.get(&request.name)).unwrap();
@@ -202,7 +203,7 @@ async fn history(world: &SimWorld) -> (bool, bool) {
     (is_found, !recorded.is_empty())
 }
 
-/// `RINGFENCE_HISTORIES` runs more of them.
+/// Set `RINGFENCE_HISTORIES` to run another number of histories.
 #[test]
 fn a_pools_own_backup_fits_devices_of_the_same_sizes() {
     let count = std::env::var("RINGFENCE_HISTORIES").map_or(40, |text| text.parse().unwrap());
@@ -215,7 +216,7 @@ fn a_pools_own_backup_fits_devices_of_the_same_sizes() {
         recorded += u64::from(is_recorded);
     }
     println!("of {count} histories, {recorded} needed a record; the search missed {missed:?}");
-    // Backups of older versions have no record, and older versions cannot read one.
+    // Both must be rare: backups of older versions have no record of the placement, and older versions cannot read such a record.
     assert!(missed.len() as u64 * 40 <= count, "{missed:?}");
     assert!(recorded * 5 <= count, "{recorded}");
 }

@@ -48,7 +48,7 @@ fn the_configuration_does_not_outgrow_a_small_device_that_is_away() {
     });
 }
 
-/// The keys and the configuration lack the device for their majority, and it is the first time that it is seen.
+/// The keys and the configuration need the device for their majority, and it has been missing since the pool was opened.
 #[test]
 fn a_device_that_was_missing_at_the_start_makes_a_majority_again() {
     let world = SimWorld::seeded(904);
@@ -91,7 +91,7 @@ fn a_device_that_was_missing_at_the_start_makes_a_majority_again() {
     });
 }
 
-/// Two copies of the keys need both of their disks, so that state must be short.
+/// With two copies, the keys need both of their disks. So they must not stay at two copies for long.
 #[test]
 fn what_was_created_while_one_of_three_disks_was_out_gets_three_copies_of_its_keys() {
     for was_missing in [false, true] {

@@ -21,7 +21,7 @@ pub(super) fn live(pool: &TestPool) {
     spawn(async move { servers::run_heartbeat(&pool).await });
 }
 
-/// Starts a daemon that has `known` in its state directory.
+/// Starts a daemon that has the device counters `known` in its state directory.
 pub(super) async fn start(
     world: &SimWorld,
     disks: &[usize],
@@ -45,7 +45,8 @@ async fn start_without_keeper(world: &SimWorld, disks: &[usize], known: Counters
     pool
 }
 
-/// A pool with a volume `v`, and snapshots of its disks from before the last data and the keys of generation 2.
+/// A pool with a volume `v`, and images of its disks. The images were taken before the last data and the keys of generation 2
+/// were written.
 pub(super) struct Site {
     pub(super) pool: TestPool,
     pub(super) events: Arc<EventList>,
@@ -94,11 +95,11 @@ pub(super) fn rollbacks(events: &EventList) -> Vec<String> {
 
 pub(super) async fn generation(volume: &Volume<SimDevice>) -> u32 {
     let state = volume.private_region().unwrap().load().await.unwrap();
-    // The generation itself starts again at a reboot.
+    // Derive it from the key, because the generation field is reset at a reboot.
     state.registrants.values().next().unwrap().key.0 as u32 - 1
 }
 
-/// The volume has the newest data and keys, and becomes whole.
+/// Asserts that `v` has the newest data and keys, and that all its copies become current.
 pub(super) async fn is_current(world: &SimWorld, pool: &TestPool, client: &Client) {
     let volume = pool.volume("v").unwrap();
     assert_eq!(volume.fault(), None);
@@ -130,7 +131,7 @@ pub(super) fn waits(pool: &TestPool) {
     );
 }
 
-/// Counts what lands on a disk from now on.
+/// Counts the writes that land on a disk from now on, at or after `from_bytes`.
 pub(super) fn landings(world: &SimWorld, disk: usize, from_bytes: u64) -> Arc<AtomicU64> {
     let count = Arc::new(AtomicU64::new(0));
     let seen = count.clone();
@@ -199,7 +200,7 @@ fn a_mirror_that_goes_back_while_it_is_served_is_rebuilt() {
                 snapshots,
                 ..
             } = site(&world, 3, &["d0", "d1"]).await;
-            // Twice: the check and the counter work for the new opening of the device, too.
+            // The second round shows that the revert is also detected after the device was opened again.
             for round in 1..=2 {
                 world.swap(0, snapshots[0].clone());
                 match reconnects {
@@ -423,7 +424,8 @@ fn an_idle_pool_writes_no_counter_and_neither_does_one_with_an_older_server() {
 fn two_replicas_of_keys_that_return_one_after_the_other_do_not_bring_old_keys_back() {
     let world = SimWorld::seeded(3290);
     let snapshots = world.run(async {
-        // Two replicas exist only while the keeper changes their number. So it does not run, and the test advances the counters.
+        // Two replicas exist only while the keeper changes their number. So no keeper runs, and the test advances the counters
+        // itself.
         let pool = start_without_keeper(&world, &[], Counters::new()).await;
         let record_counters = async || {
             let devices = pool.device_view().await.devices;

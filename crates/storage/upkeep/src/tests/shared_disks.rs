@@ -1,4 +1,5 @@
-//! Servers on shared disks: they die, freeze and lose sight of disks, and what one has acknowledged the next one knows.
+//! Servers on shared disks die, freeze and lose access to disks. The next server must have every write that the last one
+//! acknowledged.
 
 use futures_lite::future::or;
 
@@ -23,7 +24,7 @@ pub(super) fn sources(world: &SimWorld) -> Vec<DeviceSource<SimDevice>> {
     (0..DISKS).map(|disk| source(world, disk)).collect()
 }
 
-/// Three disks with a volume of one copy, left in order.
+/// Creates a pool of three disks with a volume of one copy, and stops it cleanly.
 pub(super) async fn prepare(world: &SimWorld) {
     for _ in 0..DISKS {
         world.add(64 * MIB, 512);
@@ -42,7 +43,7 @@ pub(super) async fn prepare(world: &SimWorld) {
     servers::leave(&pool).await;
 }
 
-/// Looks at the marks until it is this server's turn.
+/// Watches the serving marks until this server may take over.
 pub(super) async fn turn(
     world: &SimWorld,
     disks: &[Arc<SimDevice>],
@@ -92,10 +93,10 @@ async fn take_over(world: &SimWorld, number: u64) -> TestPool {
     }
 }
 
-/// A server that serves, or thinks that it does.
+/// A server that is active, or still considers itself active.
 pub(super) struct Serving {
     number: u64,
-    /// As its computer knows it.
+    /// The simulation, with this server's own clock.
     world: SimWorld,
     pub(super) pool: TestPool,
     lease: Arc<Lease>,
@@ -117,7 +118,7 @@ impl Serving {
         })
     }
 
-    /// Where a process that is frozen stops.
+    /// Waits while the server is frozen.
     pub(super) async fn awake(&self) {
         while let left = self.frozen_until.get().saturating_sub(self.world.time())
             && !left.is_zero()
@@ -126,7 +127,7 @@ impl Serving {
         }
     }
 
-    /// Whether what it knows may be answered now.
+    /// Whether the server may answer a request now: it is running, and its lease is in force.
     fn may_answer(&self) -> bool {
         !self.over.get() && self.lease.is_in_force(self.world.time())
     }
@@ -145,7 +146,7 @@ impl Serving {
         }));
     }
 
-    /// It falls silent, or dies.
+    /// Ends the server: it stops its heartbeat, and answers no more requests.
     pub(super) fn end(&self) {
         self.over.set(true);
         if let Some(life) = self.life.take() {
@@ -159,20 +160,20 @@ fn live(pool: &TestPool) -> Task<()> {
     spawn(async move { servers::run_heartbeat(&pool).await })
 }
 
-/// What an initiator knows.
+/// What the initiators have sent, and what was acknowledged to them.
 #[derive(Default)]
 pub(super) struct Truth {
     pub(super) servers: RefCell<Vec<Rc<Serving>>>,
     sent: Cell<u64>,
     pub(super) acknowledged: Cell<u64>,
-    /// The same of a number that each server has in its memory, as it has registrations.
+    /// The last acknowledged value of a second number. Servers answer reads of it from memory, as they do for registrations.
     noted: Cell<u64>,
     pub(super) answers: Cell<u64>,
     pub(super) takeovers: Cell<u64>,
 }
 
 impl Truth {
-    /// Any server that thinks that it serves: an initiator may still have a connection to each.
+    /// Picks any server that considers itself active, because an initiator may still have a connection to each.
     fn pick(&self, world: &SimWorld) -> Option<Rc<Serving>> {
         let servers = self.servers.borrow();
         let count = servers.len() as u64;
@@ -202,7 +203,7 @@ impl Truth {
         self.answers.set(self.answers.get() + 1);
     }
 
-    /// As [`Truth::read`], of what a server answers without asking the disks.
+    /// As [`Truth::read`], for the number that a server answers from memory.
     async fn recall(&self, world: &SimWorld) {
         let known = self.noted.get();
         let Some(server) = self.pick(world) else {
@@ -232,7 +233,7 @@ impl Truth {
         let value = self.sent.get() + 1;
         self.sent.set(value);
         let pool = server.pool.clone();
-        // A change that has begun is run to its end, whoever waits for it.
+        // The commit runs in its own task, so that it finishes even if the initiator stops waiting.
         let noting = spawn(async move {
             let body = value.to_le_bytes().to_vec();
             documents::keep(&pool, "test", "number", body).await.is_ok()
@@ -248,7 +249,7 @@ impl Truth {
         }
     }
 
-    /// Initiators write, and compare what they are answered, for ever.
+    /// Starts initiators that write, read and check the answers for ever.
     pub(super) fn ask_on(self: &Rc<Self>, world: &SimWorld) {
         for work in 0..5 {
             let (world, truth) = (world.clone(), self.clone());
@@ -287,7 +288,7 @@ impl Truth {
     }
 }
 
-/// A computer: it stands by, serves until its disks are another server's, begins anew.
+/// Runs one server for ever: it stands by, serves until another server has taken its disks, and stands by again.
 async fn computer_lives(world: SimWorld, truth: Rc<Truth>, number: u64) {
     let clock = world.clock();
     loop {
@@ -342,7 +343,7 @@ pub(super) async fn something_happens(world: &SimWorld, truth: &Truth) {
     clock.sleep(millis(0, 8000)).await;
 }
 
-/// Nobody is answered less than was acknowledged before, whoever serves; and in the end somebody does.
+/// No server returns data older than an acknowledged write, and in the end some server is active.
 #[test]
 fn what_one_server_acknowledged_the_next_one_knows() {
     let (mut answers, mut takeovers) = (0, 0);
@@ -353,7 +354,7 @@ fn what_one_server_acknowledged_the_next_one_knows() {
             prepare(&world).await;
             let truth = Rc::new(Truth::default());
             for number in 1..=3 {
-                // Far from each other, and up to a twentieth too fast or too slow.
+                // Each server's clock has a large offset, and runs up to 5% too fast or too slow.
                 let ahead = Duration::from_secs(world.chance(0..100_000));
                 let pace = world.chance(950..1051) as u32;
                 let its_own = world.with_clock(ahead, pace);
@@ -380,7 +381,7 @@ fn what_one_server_acknowledged_the_next_one_knows() {
     );
 }
 
-/// What the old server still has under way when it is taken over from never lands, and it learns of it.
+/// After a takeover, the old server's writes in flight never land, and the old server notices the takeover.
 #[test]
 fn who_was_taken_over_from_writes_nothing_more() {
     let world = SimWorld::seeded(1);
@@ -454,18 +455,18 @@ fn a_pool_is_shared_and_no_more() {
         );
         world.clock().sleep(Duration::from_secs(5)).await;
         assert!(servers::lease(&pool).is_in_force(world.time()));
-        // A disk that comes later is taken too, one that cannot be is not added.
+        // A disk that is added later is reserved too.
         world.add(64 * MIB, 512);
         add(&pool, &world, DISKS).await;
         assert!(world.device(DISKS).is_taken_with(1).await.unwrap());
-        // What has something else on it stays whose it is.
+        // A disk with foreign data is refused, and keeps the reservation of its owner.
         world.add(64 * MIB, 512);
         world.overwrite(DISKS + 1, 0x438, &[0x53, 0xef]);
         world.device(DISKS + 1).take(77).await.unwrap();
         let foreign = devices::add(&pool, "foreign", source(&world, DISKS + 1));
         assert!(matches!(foreign.await, Err(PoolError::Foreign { .. })));
         assert!(world.device(DISKS + 1).is_taken_with(77).await.unwrap());
-        // A target that lost power and did not keep it.
+        // Simulate a target that has lost power, and has forgotten the reservation.
         assert!(servers::not_taken_any_more(&pool).await.is_empty());
         world.device(1).let_go(1).await.unwrap();
         assert_eq!(servers::not_taken_any_more(&pool).await, ["d1"]);
@@ -479,7 +480,7 @@ fn a_pool_is_shared_and_no_more() {
     });
 }
 
-/// A pool that is not shared yet, and whose second disk takes so long for the next thing that it is asked.
+/// Opens a pool that is not shared yet. The next read of its second disk takes `time`, or hangs if that is `None`.
 async fn with_slow_disk(world: &SimWorld, time: Option<Duration>) -> TestPool {
     prepare(world).await;
     let pool = Pool::open_as(sources(world), computer(1), world.clock()).await;

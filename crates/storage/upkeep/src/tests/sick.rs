@@ -32,7 +32,7 @@ async fn served(
     (pool.clone(), events, volume.await.unwrap())
 }
 
-/// What is wrong with each device after so many seconds.
+/// Waits for `seconds`, and returns the trouble of each device.
 async fn troubles_after(
     world: &SimWorld,
     pool: &TestPool,
@@ -101,7 +101,7 @@ fn a_hard_disk_with_a_long_queue_is_busy_and_not_slow() {
     });
 }
 
-/// One write hangs on d1 for so long that its copy is detached.
+/// Makes one write hang on d1 for so long that the copy there is detached.
 async fn hang_once(world: &SimWorld, volume: &Volume<SimDevice>) {
     until(world, 400, "both copies are current", || is_whole(volume)).await;
     let data = volume.record().plexes[1].columns[0].extents[0];
@@ -263,7 +263,7 @@ fn the_errors_of_a_dead_disk_are_an_outage_and_those_of_a_bad_sector_are_not() {
     });
 }
 
-/// The heartbeat and the probes read these blocks again and again, and a hard disk does nothing else while it tries one.
+/// The heartbeat and the probes read these blocks repeatedly, and a hard disk does nothing else while it retries a bad sector.
 #[test]
 fn a_bad_sector_in_the_label_the_mark_or_the_counter_is_rewritten_while_the_pool_is_served() {
     let ([first, second], counter) = (COPY_OFFSETS_BYTES, COUNTER_OFFSET_BYTES);

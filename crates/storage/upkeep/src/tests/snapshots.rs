@@ -183,7 +183,7 @@ impl Case {
             .unwrap()
     }
 
-    /// Takes all space of a device, with volumes.
+    /// Fills a device with volumes.
     async fn fill_device(&self, device: &str) {
         for number in 0.. {
             let filler = CreateVolume {
@@ -648,7 +648,7 @@ fn a_damaged_slot_does_not_give_a_snapshot_the_data_of_a_deleted_one() {
             case.take(name).await;
             case.v.write(0, numbered(number, BLOCK)).await.unwrap();
         }
-        // Then the volume has the same data as the slot.
+        // After this rollback, the volume has the same data as the slot of `s`.
         let only = names(&["v"]);
         volume_manager::pool::snapshots::roll_back(&case.pool, &only, "s", None)
             .await

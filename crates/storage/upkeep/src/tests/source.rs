@@ -1,12 +1,12 @@
-//! The source of a copy gives trouble: it has the only valid copy of what is not copied yet.
+//! Errors on the source of a copy job, which has the only valid copy of the regions that are not copied yet.
 
 use super::*;
 use block::simulation::{Effect, Fault, Operations};
 use volume_manager::pool::jobs;
 use volume_manager::pool::jobs::JobControl;
 
-/// Two writes fail on the source of a copy: one in its data, one in its region log. It stays, as it has the only copy of the
-/// rest, and both writes have their end.
+/// Two writes fail on the source of a copy job: one in its data, and one in its region log. The source stays attached, because it
+/// has the only copy of some regions. Neither write may hang.
 #[test]
 fn writes_that_fail_in_two_ways_on_the_last_copy_have_their_end() {
     let world = SimWorld::seeded(255);
@@ -49,7 +49,7 @@ fn writes_that_fail_in_two_ways_on_the_last_copy_have_their_end() {
     });
 }
 
-/// Whether it ends within a minute.
+/// Whether `work` ends within a minute.
 async fn ends<T>(world: &SimWorld, work: impl Future<Output = T>) -> bool {
     let clock = world.clock();
     let late = async {

@@ -1,10 +1,12 @@
-//! Starts for which a device has a vote that is recorded as failed: it can be read, and is not used. Without a majority for
-//! changes the pool comes up all the same, and serves what needs none; bringing the device back ends it.
+//! Starts in which a voting device is recorded as failed, so it can be read but is not used.
+//!
+//! The pool then has no majority for commits. It still opens, and serves the volumes that need no commit. Bringing the device
+//! back restores the majority.
 
 use super::*;
 use volume_manager::pool::devices;
 
-/// Opens the pool on `disks`, brings `back` back and checks that its volume is served with the data of its client.
+/// Opens the pool on `disks`, brings the disk `back` online, and checks that `v` is served with the client's data.
 async fn comes_up(world: &SimWorld, disks: &[usize], back: usize, client: &Client) {
     let (pool, _) = open(world, disks).await;
     keep(&pool);
@@ -52,7 +54,8 @@ fn a_start_that_cannot_record_a_new_path() {
     });
 }
 
-/// Two that had failed of five, and one dead: a plex cannot be taken out, and its volume is not served until it can.
+/// Of five devices, two are recorded as failed and one is dead. The plex on the dead one cannot be detached, so its volume is not
+/// served until there is a majority again.
 #[test]
 fn a_start_that_cannot_take_a_plex_out() {
     let world = SimWorld::seeded(909);
@@ -81,7 +84,7 @@ fn a_start_that_cannot_take_a_plex_out() {
     });
 }
 
-/// Two disks without their witness, after an export: that the pool is in use again cannot be recorded.
+/// Two disks are imported without their tiebreaker, and one is recorded as failed. So the import cannot be committed.
 #[test]
 fn an_import_with_one_that_had_failed() {
     let world = SimWorld::seeded(907);

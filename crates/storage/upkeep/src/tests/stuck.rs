@@ -1,4 +1,4 @@
-//! A write fails on one copy and hangs on the only other one: it waits, and that is told.
+//! A write fails on one copy and hangs on the only other one. The write waits, and the volume reports which copy it waits for.
 
 use super::*;
 use block::simulation::{Effect, Fault, Operations};
@@ -13,7 +13,7 @@ fn a_write_that_fails_on_one_copy_and_hangs_on_the_other_is_told_of() {
             ..request("v", 8, 2, &["d0", "d1"])
         };
         let volume = pool.volume_create(request).await.unwrap();
-        // Its region is dirty from now on: the next write begins with the data.
+        // This write makes the region dirty, so the next write goes straight to the data.
         volume.write(0, vec![1; 4096].into()).await.unwrap();
         for (disk, effect) in [(0, Effect::Error), (1, Effect::Hang(None))] {
             let data = volume.record().plexes[disk].columns[0].extents[0];
@@ -37,7 +37,7 @@ fn a_write_that_fails_on_one_copy_and_hangs_on_the_other_is_told_of() {
         let awaited = volume.awaited().unwrap();
         assert_eq!(awaited.plex, volume.record().plexes[1].uuid);
         world.resume(1);
-        // The one that answered in the end has it, and nobody believes the other one any more.
+        // The copy that finally answered has the write, and the other copy is detached.
         writing.await.unwrap();
         assert_eq!(volume.awaited(), None);
         assert!(!volume.record().plexes[0].is_attached());

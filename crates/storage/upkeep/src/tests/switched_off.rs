@@ -1,4 +1,4 @@
-//! Servers on disks that know no reservations: whoever takes over switches the others off first.
+//! Servers on disks that do not support reservations. A server that takes over first powers the others off.
 
 use futures_lite::future::or;
 
@@ -10,14 +10,14 @@ use pool_device::mark::Server;
 use volume_manager::pool::{devices, servers};
 use volume_manager::standby::{Takeover, Watch};
 
-/// A computer with a switch that others reach.
+/// A server that the others can power off.
 struct Computer {
     world: SimWorld,
     truth: Rc<Truth>,
     number: u64,
-    /// Counts its boots: what ran before one is gone.
+    /// The number of its boots. A process from an earlier boot can no longer do I/O.
     boot: Cell<u64>,
-    /// What its process has open.
+    /// The disks that its process has open.
     open: RefCell<Vec<Arc<SimDevice>>>,
     serving: RefCell<Option<Rc<Serving>>>,
 }
@@ -49,7 +49,7 @@ impl Computer {
         device
     }
 
-    /// Its process is gone, with all that it had under way.
+    /// Ends its process, and drops all I/O that the process had in flight.
     fn end_process(&self) {
         self.open.take().iter().for_each(|disk| disk.switch_off());
         if let Some(serving) = self.serving.take() {
@@ -64,7 +64,7 @@ impl Computer {
         self.end_process();
     }
 
-    /// Switches the others off; whether that is certain.
+    /// Tries to power the other servers off. Returns whether that is confirmed.
     async fn fence(&self, others: &[Rc<Computer>]) -> bool {
         for other in others.iter().filter(|other| other.number != self.number) {
             self.pause(100..6000).await;
@@ -79,7 +79,7 @@ impl Computer {
         true
     }
 
-    /// A process: it stands by, and serves until it ends.
+    /// Runs one process of the daemon: it stands by, and then serves until it ends.
     async fn process(&self, all: &[Rc<Computer>]) {
         let boot = self.boot.get();
         let server = Server {
@@ -99,7 +99,7 @@ impl Computer {
                 continue;
             }
             if self.world.chance(0..4) == 0 {
-                // It is frozen at the worst moment.
+                // The server freezes at the worst moment, just before it opens the pool.
                 self.pause(0..12_000).await;
             }
             let source = |disk| DeviceSource {
@@ -133,7 +133,7 @@ impl Computer {
         }
     }
 
-    /// Boots and processes, one after the other.
+    /// Runs the server for ever: it starts a new process whenever the last one has ended or the server was powered off.
     async fn live(self: Rc<Self>, all: Rc<Vec<Rc<Computer>>>) {
         loop {
             let boot = self.boot.get();
@@ -152,7 +152,7 @@ impl Computer {
     }
 }
 
-/// As where disks keep others away: nobody is answered less than was acknowledged before.
+/// The same guarantee as with reservations: no server returns data older than an acknowledged write.
 #[test]
 fn who_is_switched_off_loses_nothing_that_was_acknowledged() {
     let (mut answers, mut takeovers) = (0, 0);
@@ -189,7 +189,7 @@ fn who_is_switched_off_loses_nothing_that_was_acknowledged() {
     );
 }
 
-/// Without that, such disks are none.
+/// Unless the other servers are known to be powered off, a disk without reservations counts as missing.
 #[test]
 fn a_disk_that_others_cannot_be_kept_from_is_missing() {
     let world = SimWorld::seeded(1);
@@ -212,7 +212,7 @@ fn a_disk_that_others_cannot_be_kept_from_is_missing() {
             devices.iter().filter(|device| device.present).count()
         };
         assert_eq!(present(&pool).await, 2);
-        // One that is new has never been written by another computer for this pool.
+        // A new disk without reservations can still be added, because no other server has written to it for this pool.
         let pool = Arc::new(pool);
         world.add(64 * MIB, 512);
         world.without_reservations(DISKS);

@@ -1,4 +1,4 @@
-//! The work after an outage follows what was written, on mirrors of 10 TiB.
+//! On mirrors of 10 TiB, the work after an outage depends on how much was written, not on the volume's size.
 
 use block::join::{boxed, join_all};
 use block::simulation::{Access, Stop, tamper};
@@ -16,7 +16,7 @@ const SIZE_BYTES: u64 = 10 << 40;
 const WRITE_BYTES: u64 = 4096;
 const DISKS: [usize; 3] = [0, 1, 2];
 
-/// How the volume came to be.
+/// The kind and the history of the volume under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Thick,
@@ -59,7 +59,7 @@ async fn pool_with(world: &SimWorld, kind: Kind, size_bytes: u64) -> TestPool {
     pool
 }
 
-/// Where the write with this number goes. They are spread evenly, in no order.
+/// The offset of the write with this number. The offsets are spread evenly over the volume, in no order.
 fn place(volume: &Volume<SimDevice>, number: u64) -> u64 {
     let fraction = u128::from(number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     let blocks = u128::from(volume.size_bytes() / WRITE_BYTES);
@@ -98,7 +98,7 @@ async fn check_scattered(volume: &Volume<SimDevice>, count: u64, round: u64) {
     }
 }
 
-/// What a crash would leave to compare.
+/// How many bytes would have to be compared after a crash now.
 fn active_bytes(pool: &TestPool) -> u64 {
     let parts = pool.volumes_and_stores();
     let ranges = parts.iter().flat_map(|it| it.mirror().active());
@@ -285,7 +285,8 @@ fn a_copy_that_returns_during_the_settling_raises_the_total_for_good() {
     });
 }
 
-/// The most that was dirty while volumes of these sizes were written all over, and what a power cut then leaves to settle.
+/// Writes all over volumes of these sizes. Returns the most bytes that were dirty at once, and the bytes that a power cut then
+/// leaves to settle.
 fn dirty_under_load(limit_bytes: Option<u64>, sizes: &[u64], writes: u64) -> [u64; 2] {
     let (world, most_bytes) = (SimWorld::seeded(6703), Cell::new(0));
     world.run(async {
@@ -337,7 +338,7 @@ fn no_load_leaves_more_than_8_gib_to_settle() {
 fn large_and_small_volumes_share_the_limit() {
     let sizes = [1024, 1024, 32, 32, 1].map(|it| it * GIB);
     let found = dirty_under_load(Some(128 * MIB), &sizes, 100);
-    // A volume that has no dirty extent waits for no other volume.
+    // Each volume may exceed the limit a little, because a volume without a dirty extent never waits for another volume.
     let most_bytes = (128 + 4 * sizes.len() as u64) * MIB;
     assert!(
         found.iter().all(|it| (1..=most_bytes).contains(it)),

@@ -29,7 +29,7 @@ fn small_sizes() -> ThinSizes {
     }
 }
 
-/// Gives a pool small slabs, and lets it promise any amount.
+/// Gives a pool small slabs, and allows unlimited overcommitment.
 pub(super) async fn prepare<D: BlockDevice>(pool: &Pool<D>) {
     volume_manager::pool::thin::set_sizes(pool, small_sizes());
     let mut inner = pool.lock().await;

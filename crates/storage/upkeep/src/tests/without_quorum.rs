@@ -1,12 +1,12 @@
-//! Operators where the configuration has no quorum: they are answered.
+//! Operators' commands get an answer even while the configuration has no quorum.
 
 use super::*;
 use block::simulation::{Effect, Fault, Operations};
 use volume_manager::pool::jobs::{JobControl, Migrate};
 use volume_manager::pool::{devices, jobs};
 
-/// Wherever the quorum goes while a job is cancelled, whoever cancels gets an answer; and what becomes of the job, nothing is
-/// lost and no space.
+/// The quorum is lost at each step of a cancellation in turn. The command always gets an answer. Whether or not the job is
+/// cancelled, no data is lost and no space leaks.
 #[test]
 fn whoever_cancels_without_a_quorum_is_answered() {
     let (mut not_known, mut cancelled) = (0, 0);
@@ -60,7 +60,7 @@ async fn free_of(pool: &TestPool) -> Vec<u64> {
     devices.iter().map(|info| info.free_bytes).collect()
 }
 
-/// A detach that waits for a quorum has the volume to itself.
+/// A detach that waits for a quorum keeps the volume's plexes locked.
 #[test]
 fn a_job_is_not_cancelled_while_a_copy_cannot_be_taken_out() {
     let world = SimWorld::seeded(220);
@@ -107,7 +107,8 @@ fn a_job_is_not_cancelled_while_a_copy_cannot_be_taken_out() {
     });
 }
 
-/// Of two disks without a witness one dies and is taken back: it is what the configuration lacks, to say that it was away.
+/// One of two disks without a tiebreaker dies, and is brought back. Until then the configuration has no quorum to record that the
+/// disk has failed.
 #[test]
 fn one_of_two_disks_is_taken_back_without_a_restart() {
     for seed in 0..6 {
@@ -153,7 +154,7 @@ fn one_of_two_disks_is_taken_back_without_a_restart() {
     }
 }
 
-/// The writes that a commit of the configuration makes there: its pages, then its header.
+/// A fault on the writes to the configuration area. A commit writes its pages first, and then its header.
 pub(super) fn on_config(effect: Effect) -> Fault {
     let areas = pool_device::label::Areas::of(64 * MIB).unwrap();
     let start = areas.config_offset_bytes;
@@ -162,8 +163,8 @@ pub(super) fn on_config(effect: Effect) -> Fault {
         .range(start..start + areas.config_length_bytes)
 }
 
-/// A removal whose commit is found to have happened only later frees the space of the copy like any other: when nothing can
-/// land there any more.
+/// The commit that removes a copy seems to fail, and is later found to have succeeded. As with any removal, the copy's space is
+/// freed only when no write can land there any more.
 #[test]
 fn nobody_gets_the_space_of_a_removed_copy_while_a_write_may_land_there() {
     let world = SimWorld::seeded(230);
@@ -206,7 +207,7 @@ fn nobody_gets_the_space_of_a_removed_copy_while_a_write_may_land_there() {
     });
 }
 
-/// The end of a job has moved the keys, and the commit that says so failed. Whoever cancels moves them back.
+/// The end of a job has moved the keys, but the commit that records this has failed. A cancellation moves the keys back.
 #[test]
 fn a_job_that_is_cancelled_after_its_keys_were_moved_gives_them_back() {
     let world = SimWorld::seeded(240);
@@ -286,8 +287,8 @@ fn late(start: u64, length: u64) -> Fault {
     fault.range(start..start + length).once()
 }
 
-/// A deletion that is found to have happened only later: nobody waits for what its clients have in flight with the pool in
-/// hand, and nobody gets its space before that has ended.
+/// The commit of a deletion seems to fail, and is later found to have succeeded. The pool's lock is not held while the volume's
+/// I/O in flight ends, and its space is not reused before then.
 #[test]
 fn a_deletion_that_is_found_later_holds_nobody_up() {
     let world = SimWorld::seeded(260);
@@ -321,7 +322,7 @@ fn a_deletion_that_is_found_later_holds_nobody_up() {
     });
 }
 
-/// As above: keys of a deleted volume that land late do not land on those of another one.
+/// A late write to the keys of a deleted volume must not land on the keys of a new volume.
 #[test]
 fn keys_of_a_deleted_volume_that_land_late_land_on_nobodys() {
     let world = SimWorld::seeded(270);
@@ -339,7 +340,7 @@ fn keys_of_a_deleted_volume_that_land_late_land_on_nobodys() {
                 world.inject(disk, late(at, keys.extent.length_bytes));
             }
         }
-        // It has no majority until then.
+        // This commit of the keys has no majority until the late writes land.
         let committing = {
             let volume = volume.clone();
             spawn(async move { volume.private_region().unwrap().commit(&keys(1)).await })

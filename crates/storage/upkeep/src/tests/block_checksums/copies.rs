@@ -1,4 +1,4 @@
-//! Copies that come, go and return.
+//! Checksums of copies that are added, removed, detached and attached again.
 
 use super::*;
 use pool_config::RepairAfter;
@@ -50,7 +50,7 @@ fn the_new_copy_of_each_job_has_all_checksums_by_itself() {
                 1
             );
             space_adds_up(&pool).await.unwrap();
-            // The other copy of the table is gone.
+            // Erase the checksums of all other copies, so that only those of the new copy are left.
             for plex in 0..record.plexes.len() - 1 {
                 for extent in area(&volume, plex) {
                     let disk = disk_of(&pool, extent.device);
@@ -74,7 +74,7 @@ fn checksums_that_are_alone_on_a_device_move_off_it() {
         let world = SimWorld::seeded(31);
         world.run(async {
             let (pool, _) = pool(&world, &[96, 32, 32]).await;
-            // It grows within its last MiB, and just needs more room for its checksums.
+            // The growth stays within the volume's last MiB, so only its checksums need more room.
             let request = CreateVolume {
                 size_bytes: 54 * MIB + 4096,
                 on: Vec::new(),

@@ -1,4 +1,4 @@
-//! A volume that continues with older or other data has other checksums.
+//! When a volume continues with older data, or with another copy, its checksums must not report that data as damaged.
 
 use reservation::LostUntil;
 
@@ -44,7 +44,7 @@ fn a_recovery_from_a_configuration_that_has_missed_their_end_finds_no_damage() {
         let (pool, _) = pool(&world, &[32; 3]).await;
         let (volume, client) = written(&pool, 1, &["d0"]).await;
         all_rest(&world, &pool).await;
-        // The disk keeps its configuration and its table, and gets only the later data.
+        // Build an image of the disk with the old configuration and checksums, but with the later data.
         let (mut old, data) = (
             world.image(0),
             volume.record().plexes[0].columns[0].extents[0],
@@ -82,7 +82,7 @@ fn a_server_that_continues_with_a_copy_that_has_missed_writes_serves_all_of_it()
         devices::fail(&pool, "d1").await.unwrap();
         client.fill().await;
         world.clock().sleep(Duration::from_secs(10)).await;
-        // It is attached again and gets the directory, but no data.
+        // The copy is attached again and gets the directory of checksums. No job runs, so it gets no data.
         pool.engine().set_closed(true);
         devices::online(&pool, "d1", source(&world, 1))
             .await

@@ -39,7 +39,7 @@ fn after_a_crash_it_is_settled_although_the_queue_of_jobs_is_full() {
         let (pool, _) = open(&world, &[0]).await;
         let volume = pool.volume("v").unwrap();
         assert!(!volume.mirror().in_doubt().is_empty());
-        // A job of the same priority has the only place.
+        // Another job of the same priority takes the only place in the job engine.
         let other = pool.volume("other").unwrap();
         let ahead = pool.register_job(
             &other,
@@ -83,7 +83,7 @@ fn its_missing_device_is_named_and_it_is_served_when_that_returns() {
     });
 }
 
-/// With one disk, the configuration has no quorum until it is back.
+/// In the pool with one disk, the configuration has no quorum until that disk is back.
 #[test]
 fn writes_that_its_device_has_lost_are_no_damage() {
     for disks in [1, 3] {
@@ -123,7 +123,7 @@ fn a_region_log_that_cannot_be_read_does_not_take_its_data() {
         written
     });
     let start = volume.record().plexes[0].log.offset_bytes + LOG_OFFSET;
-    // A passing error, a sector that cannot be read, and one that cannot be written either.
+    // The cases: a temporary read error, a sector that cannot be read, and a sector that cannot be read or written.
     let both = Operations {
         writes: true,
         ..Operations::READS

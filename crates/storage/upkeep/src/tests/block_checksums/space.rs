@@ -276,7 +276,7 @@ fn a_disk_that_cannot_deallocate_zeroes_no_checksums_and_its_old_data_is_no_dama
             .image(0)
             .read(last.offset_bytes + last.length_bytes - 1, &mut byte);
         assert_eq!(byte, [0xee]);
-        // The copy itself, past the layer that reads zeroes for it.
+        // Read the mirror directly, because the origin layer above it would return zeroes.
         for at in [0, 5 * MIB] {
             let (read, data) =
                 Layer::read(volume.mirror(), at, aligned_buffer(4096), Writer::Patient).await;

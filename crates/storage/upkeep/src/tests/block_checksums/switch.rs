@@ -8,7 +8,7 @@ use block::simulation::{Effect, Fault, Operations};
 use volume_manager::pool::Convert;
 use volume_manager::pool::{block_checksums, devices, moves};
 
-/// Opens the pool after a crash. Whatever step it was in, all data can be read, also after the keeper has settled it.
+/// Opens the pool after a crash at any step. Checks that all data can be read, also after the keeper has settled the volume.
 async fn check_after_crash(world: &SimWorld, client: &Client, stop: Stop) {
     let (pool, _) = open(world, &[0, 1, 2]).await;
     let volume = pool.volume("v").unwrap();

@@ -61,7 +61,7 @@ async fn with_stored_block(world: &SimWorld) -> (Rc<Site>, Server) {
     (site, server)
 }
 
-/// The first block rots on the standby, and a guest writes this number next to it.
+/// Damages the first block on the standby, and then writes `number` to a nearby block as a guest.
 async fn rot_beside_a_write(site: &Site, server: &Server, number: u64) {
     let (plex, disk) = if server.computer == 'a' {
         (1, "b1")
@@ -76,7 +76,8 @@ async fn rot_beside_a_write(site: &Site, server: &Server, number: u64) {
     write(server, 8192, number).await;
 }
 
-/// Waits until the other server has settled its copy alone. Also returns how much it has accepted against the checksums.
+/// Waits until the other server has settled its copy alone. Also returns how many bytes it has accepted although they failed
+/// their checksums.
 async fn after_failover(site: &Rc<Site>) -> (Server, u64) {
     let has_settled = async |pool: &LentPool| {
         let volume = pool.volume("v").unwrap();
@@ -252,7 +253,7 @@ fn a_block_that_no_copy_has_costs_only_that_block() {
 
 #[test]
 fn after_a_restart_of_both_the_later_server_wins_with_a_few_blocks_that_nobody_has_read() {
-    // Rotten blocks, whether a guest reads the first, and whether the server that returns wins.
+    // The columns: the number of rotten blocks, whether a guest reads the first, and whether the returning server's data wins.
     for (blocks, is_read, wins) in [(1, false, true), (1, true, false), (17, false, false)] {
         let world = SimWorld::seeded(1);
         world.run(async {
@@ -352,7 +353,7 @@ fn damage_that_is_pinned_before_settling_keeps_the_remembered_checksum() {
                 .once(),
         );
         write(&server, 0, 2).await;
-        // Otherwise the takeover settles this chunk from memory at once.
+        // Make the standby forget this write. Otherwise the takeover would settle the chunk from memory at once.
         site.net.forget(on_b(&site, &server, 8192));
         site.net.power_off('a');
         site.on_opening(|server| server.pool.hold_keeper());
@@ -423,7 +424,7 @@ fn a_damaged_page_of_dirty_regions_costs_nothing_if_the_other_log_confirms_its_s
             site.on_opening(|server| server.pool.hold_keeper());
             let volume = site.server().await.pool.volume("v").unwrap();
             assert!(volume.mirror().dirty().is_empty());
-            // An opening does not wait for the late error of a log while the volume has another copy.
+            // While the volume has another copy, opening it does not wait for a log whose read fails only after a delay.
             let is_late = damage::kind() == damage::Damage::LATE;
             assert_eq!(volume.mirror().complete_copies(), 2 - usize::from(is_late));
         });

@@ -49,7 +49,7 @@ fn they_get_their_copies_later_and_then_survive_the_loss_of_the_first_server() {
             assert!(fork.record().origin.is_none(), "it shares the chunks");
             put(&fork, 2..4, 2).await;
             if down == 'b' {
-                // Its one copy is not what its family has.
+                // The clone has fewer copies than its family, so it already has a job that adds one.
                 let refused = jobs::add_mirror(pool, "fork", &[], None)
                     .await
                     .unwrap_err()

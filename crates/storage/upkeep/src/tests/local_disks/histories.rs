@@ -27,7 +27,7 @@ use silent::{Audit, Checksums};
 
 const COMPUTERS: [char; 3] = ['a', 'b', 'w'];
 
-/// From the first of these on, the history of each even seed has thin volumes.
+/// The seeds that the test of conversions uses. From the start of this range on, every even seed has thin volumes.
 const CONVERTING_SEEDS: std::ops::Range<u64> = 200..400;
 
 #[derive(Debug, Default)]
@@ -41,7 +41,7 @@ struct Counts {
     crashes_in_faults: u64,
     /// Crash points after which the computers started with cut links.
     partitioned_starts: u64,
-    /// Those of them whose opening served everything in spite of the partition.
+    /// The partitioned starts in which the pool served everything.
     served_in_partitions: u64,
     /// Crash points after which the daemons ran until all copies were current.
     full_restarts: u64,
@@ -62,7 +62,7 @@ struct Counts {
     late_writes: u64,
     answers: u64,
     errors: u64,
-    /// The silent faults, and what became of them.
+    /// The counts of silent faults, and of their outcomes.
     damage: BTreeMap<&'static str, u64>,
 }
 
@@ -71,7 +71,7 @@ struct History {
     site: Rc<Site>,
     disks: Vec<String>,
     numbers: RefCell<BTreeMap<Item, Numbers>>,
-    /// The requests under way: to which server, for what, and whether it is a write.
+    /// The requests in flight: the server, the item, and whether it is a write.
     unanswered: RefCell<BTreeSet<(char, Item, bool)>>,
     /// The pool was protected, and has met at most one fault since.
     is_safe: Cell<bool>,
@@ -79,7 +79,7 @@ struct History {
     converts: bool,
     /// The computer that the operator is removing.
     leaving: Cell<Option<char>>,
-    /// One of so many crash points is checked. The copy that a crash point makes has none of its own.
+    /// On average, one in this many crash points is checked. `None` in the copy of the history that a crash point makes.
     checks_one_in: Option<u64>,
     counts: Rc<RefCell<Counts>>,
     audit: Audit,
@@ -122,7 +122,7 @@ impl History {
         panic!("seed {}: {what}\n{}", self.seed, self.site.story());
     }
 
-    /// What an operator does next to get a protected pool of all disks, or to remove a computer.
+    /// Gives the operator's next command towards a protected pool of all disks, or towards removing a computer.
     async fn operate(&self, server: &Server) -> Result<(), PoolError> {
         let (pool, net) = (&server.pool, &self.site.net);
         if let Some(computer) = self.leaving.get() {
@@ -202,7 +202,7 @@ impl History {
         Ok(())
     }
 
-    /// Everything has healed, so the pool must become protected, and every item must be there.
+    /// Call this after all faults have ended. Waits until the pool is protected, and checks that every item can be read.
     async fn recover(&self) {
         let is_complete = async |pool: &LentPool| {
             let devices = devices::list(pool).await;
@@ -214,7 +214,7 @@ impl History {
                     .all(|it| it.online && it.closed.is_none() && it.config_current)
                 && is_protected(pool).await
         };
-        // New sectors that fail late would come faster than a disk can report them.
+        // Stop creating unreadable sectors. Their errors are slow, so new ones would appear faster than a disk can report them.
         let reading = self.audit.auditor.pause_unreadable_sectors();
         if !reading.is_zero() {
             self.site.net.sleep(reading).await;
@@ -296,7 +296,7 @@ fn run(seed: u64, checks_one_in: u64, counts: &Rc<RefCell<Counts>>) {
                 operator.site.net.sleep(ms(300)).await;
             }
         });
-        // The first storm meets the setup.
+        // The first storm of faults happens while the operator sets the pool up.
         history.storm().await;
         for _ in 0..6 {
             history.recover().await;

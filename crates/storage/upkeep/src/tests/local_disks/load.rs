@@ -118,7 +118,7 @@ fn writes_need_the_queue() {
 
 #[test]
 fn reads_and_writes_keep_the_lease() {
-    // With seed 6, a first window of 32 requests costs the lease.
+    // With seed 6, the lease is lost if a disk's queue starts by allowing 32 requests in flight.
     for seed in if random::is_long() { 1..=30 } else { 6..=6 } {
         assert!(lease_holds(Load::Mixed, seed), "seed {seed}");
     }

@@ -1,4 +1,4 @@
-//! A write that only the log of the local copy knows of, and that has reached only that copy.
+//! A write has reached only the active server's own copy, and only the log of that copy records it.
 
 use super::votes::{protected, read, write};
 use super::*;
@@ -9,7 +9,7 @@ use volume_manager::pool::{devices, jobs};
 /// A region that has not been written before.
 const AT: u64 = 2 * MIB;
 
-/// The disks of `v`, seen past the pool.
+/// Direct access to the disks of `v`, without the pool.
 struct Copies {
     site: Rc<Site>,
     record: VolumeRecord,
@@ -18,7 +18,7 @@ struct Copies {
 impl Copies {
     const DISKS: [&str; 2] = ["a1", "b1"];
 
-    /// Server a writes 2 while the disk of b hangs. Then both daemons die, and b's write is lost.
+    /// Server `a` writes the number 2 while the disk of `b` hangs. Then both daemons die, and the write to `b` is lost.
     async fn after_half_a_write(world: &SimWorld, (site, server): (Rc<Site>, Server)) -> Copies {
         write(&server, 0, 1).await;
         let volume = server.pool.volume("v").unwrap();
@@ -59,7 +59,8 @@ impl Copies {
         })
     }
 
-    /// Replaces both copies of a page in the log of a plex. Page 0 has the dirty regions, and the others follow the plexes.
+    /// Replaces both copies of a page in the log of a plex. Page 0 has the dirty regions, and page `1 + n` the stale regions of
+    /// plex `n`.
     fn overwrite(&self, plex: usize, number: usize, page: &[u8]) {
         let (net, log) = (&self.site.net, &self.record.plexes[plex].log);
         net.world.overwrite(
@@ -69,7 +70,7 @@ impl Copies {
         );
     }
 
-    /// Gives the number that both copies have once the pool is protected again.
+    /// Waits until the pool is protected again, and returns the number that both copies then have.
     async fn settled(&self) -> u64 {
         let server = self.site.until("the pool is protected", is_protected).await;
         let number = read(&server, AT).await;

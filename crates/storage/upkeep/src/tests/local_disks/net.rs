@@ -1,10 +1,10 @@
-//! The lenders of several computers and the links between them, as the crate `links` has them.
+//! Simulates the lenders of several computers and the links between them, as in the crate `links`.
 //!
-//! - A computer has one fence for all its disks. A take raises it, and is answered when earlier writes have ended and were
-//!   flushed.
+//! - A computer has one fence, a ballot, for all its disks. Taking a disk raises the fence, and is answered when earlier writes
+//!   have ended and were flushed.
 //! - A daemon that meets a higher ballot restarts. Its lender restarts with it.
-//! - An operation waits while its link is silent, and its handle is disconnected after two seconds. A write that has failed so
-//!   may still land, until the disk is taken again.
+//! - An operation waits while its link is silent, and its handle is disconnected after two seconds. A write that has failed in
+//!   this way may still land, until the disk is taken again.
 
 use std::sync::atomic::AtomicU64;
 
@@ -39,9 +39,10 @@ struct Host {
     /// How often the daemon has ended.
     run: u64,
     boots: u64,
-    /// Since when it neither sends nor answers. Its own handles do not count that time as silence.
+    /// The time since which the computer is frozen: it neither sends nor answers. Its own handles do not count that time as a
+    /// silent link.
     frozen: Option<Duration>,
-    /// What each message to or from its lender takes in addition.
+    /// The extra delay of each message to or from its lender.
     delay: Duration,
     fence: Ballot,
     term: Option<Ballot>,
@@ -52,9 +53,9 @@ struct Host {
 struct Disk {
     name: String,
     file: Arc<SimDevice>,
-    /// The token of the take that may write; 0 for none.
+    /// Each request to take the disk gets a token. This is the token that may write, or 0 for none.
     writer: u64,
-    /// The token of the latest take that has begun.
+    /// The token of the latest request to take the disk, which may still be waiting.
     claim: u64,
     writing: u64,
     memory: Arc<WriteMemory>,
@@ -77,7 +78,7 @@ impl Disk {
 struct State {
     hosts: BTreeMap<char, Host>,
     disks: Vec<Disk>,
-    /// Since when the first computer cannot use the disks of the second.
+    /// For each cut link: the time since which the first computer cannot use the disks of the second.
     cuts: BTreeMap<(char, char), Duration>,
     last_token: u64,
 }
@@ -118,14 +119,14 @@ impl State {
     }
 }
 
-/// All computers. Clones are the same ones.
+/// All computers and their links. Clones share the same state.
 #[derive(Clone)]
 pub(super) struct Net {
     pub(super) world: SimWorld,
     state: Arc<Mutex<State>>,
-    /// Writes that landed after their server had given them up.
+    /// The number of writes that landed after their server had given them up.
     pub(super) late_writes: Arc<AtomicU64>,
-    /// Volumes that were opened with a complete list of announced writes.
+    /// The number of volumes that were opened with a complete list of announced writes.
     pub(super) exact_takeovers: Arc<AtomicU64>,
 }
 
@@ -186,7 +187,7 @@ impl Net {
         number.unwrap()
     }
 
-    /// What a computer remembers of some blocks, if it lends their disk.
+    /// What the lender of `computer` remembers about the writes to these bytes. Empty if the disk is in another computer.
     pub(super) fn recall(
         &self,
         computer: char,
@@ -200,7 +201,7 @@ impl Net {
         }
     }
 
-    /// Which start of a computer's daemon runs, if any does.
+    /// The number of the current run of a computer's daemon. `None` if the daemon is not running.
     pub(super) fn run(&self, computer: char) -> Option<u64> {
         let mut state = self.lock();
         let host = state.host(computer);
@@ -257,7 +258,7 @@ impl Net {
         self.lock().host(computer).delay = round_trip / 2;
     }
 
-    /// Lets the lender of a disk forget what some bytes have, as after a write that has failed.
+    /// Makes the lender of a disk forget the content of some bytes, as after a failed write.
     pub(super) fn forget(&self, (disk, bytes): (usize, std::ops::Range<u64>)) {
         let memory = self.lock().disks[disk].memory.clone();
         drop(memory.begin_change(bytes.start, bytes.end - bytes.start));
@@ -283,7 +284,8 @@ impl Net {
         self.lock().reaches(from, to)
     }
 
-    /// Fences a computer with a ballot for its own server, above all that it can see.
+    /// Raises the fence of `computer` to a new ballot of its own. That ballot is higher than those of all computers that it
+    /// reaches.
     pub(super) fn begin_term(&self, computer: char) {
         let mut state = self.lock();
         let mut seen: Vec<char> = state.hosts.keys().copied().collect();

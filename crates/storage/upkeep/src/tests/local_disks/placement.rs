@@ -162,7 +162,7 @@ impl Trial<'_> {
                 Ok(device) if device.closed.is_none() => {}
                 Ok(_) => drop(devices::reopen(&self.server.pool, &name).await.unwrap()),
                 Err(_) => {
-                    // Its label is erased after it has left.
+                    // The label of a disk is erased only after the disk has left the pool. Wait for that.
                     self.site.net.sleep(ms(500)).await;
                     self.site.net.world.revive(self.site.net.disk(&name));
                     self.dead.take_if(|dead| *dead == name);
@@ -200,7 +200,7 @@ impl Trial<'_> {
         }
     }
 
-    /// Whether keys have no place because a disk has no room. The voters must be right even then.
+    /// Whether the keys may lack a place because a disk is full. Even then, the voters must survive the loss of any computer.
     async fn is_full(&self, pool: &LentPool) -> bool {
         let (places, devices) = (Places::of(pool).await, devices::list(pool).await);
         let has_no_room = |free| free < 2 * KEYS_COPY_BYTES;

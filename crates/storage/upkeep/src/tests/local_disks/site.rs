@@ -25,7 +25,8 @@ impl Server {
         self.net.run(self.computer) == Some(self.run)
     }
 
-    /// What the server answers to `work`: nothing without its lease, and `None` if it ends first.
+    /// Runs `work` as a request to this server. The answer waits until the server's lease is in force. Returns `None` if the
+    /// daemon ends first.
     pub(super) async fn answer<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let answered = async {
             let answer = work.await;
@@ -65,7 +66,7 @@ impl Server {
         devices::online(&self.pool, name, source).await.map(drop)
     }
 
-    /// As `ringfence head remove`.
+    /// Removes a computer from the pool, as the operator's command does.
     pub(super) async fn remove(&self, computer: char) -> Result<(), PoolError> {
         let devices = servers::release(&self.pool, &computer.to_string()).await?;
         let deadline = self.net.world.time() + ms(20_000);
@@ -107,10 +108,10 @@ pub(super) struct Site {
     pub(super) net: Net,
     daemons: RefCell<BTreeMap<char, block::simulation::Task<()>>>,
     servers: RefCell<BTreeMap<char, Server>>,
-    /// What each computer has in its state directory.
+    /// The device counters that each computer has saved in its state directory.
     counters: RefCell<BTreeMap<char, Counters>>,
     pub(super) takeovers: Cell<u64>,
-    /// The logs that each server uses when it opens the pool.
+    /// Smaller region logs, which each server uses when it opens the pool.
     pub(super) logs: Cell<Option<SmallLogs>>,
     on_opening: RefCell<Option<OnOpening>>,
     /// What has happened, for the message of a test that fails.
@@ -159,8 +160,8 @@ impl Site {
         site
     }
 
-    /// `disks` have `mib` each. Those in `single` are the pool of the single server `a`, which has the volume `v`. Then its
-    /// daemon starts with a lender.
+    /// Creates the computers with `disks` of `mib` MiB each. The disks in `single` first form the pool of the single server `a`,
+    /// which has the volume `v`. Then the daemon of `a` starts with a lender.
     pub(super) async fn new(world: &SimWorld, disks: &str, mib: u64, single: &str) -> Rc<Site> {
         let net = Net::new(world);
         disks.split(' ').for_each(|name| net.plug(name, mib));
@@ -217,7 +218,7 @@ impl Site {
         }
     }
 
-    /// The servers that think that they serve.
+    /// The servers that consider themselves active.
     pub(super) fn servers(&self) -> Vec<Server> {
         let servers = self.servers.borrow();
         servers
@@ -227,7 +228,7 @@ impl Site {
             .collect()
     }
 
-    /// Waits for a server with a lease whose pool `is` says yes to.
+    /// Waits for a server that has its lease, and for whose pool `is` returns true.
     pub(super) async fn until(&self, what: &str, is: impl AsyncFn(&LentPool) -> bool) -> Server {
         for _ in 0..600 {
             for server in self.servers() {
@@ -253,7 +254,7 @@ impl Site {
     /// Runs the daemon of a computer from now on. A witness needs none, but it must be started again after it was killed.
     pub(super) fn start(self: &Rc<Self>, computer: char) {
         let (site, net) = (self.clone(), self.net.clone());
-        // Far from the other clocks, and up to a twentieth too fast or too slow.
+        // Each computer's clock has a large offset, and runs up to 5% too fast or too slow.
         let ahead = Duration::from_secs(net.world.chance(0..100_000));
         let own = net
             .world
@@ -277,7 +278,8 @@ impl Site {
         self.daemons.borrow_mut().insert(computer, daemon);
     }
 
-    /// Opens the pool on `machine` while no daemon runs, with the disks that it reaches. It renews its lease, but has no keeper.
+    /// Opens the pool on `computer` while no daemon runs, with the disks that it reaches. The server renews its lease, but has no
+    /// keeper.
     pub(super) async fn open_at_once(&self, computer: char) -> Option<Server> {
         let (net, clock) = (self.net.clone(), self.net.world.clock());
         let (mut sources, mut still) = (Vec::new(), Vec::new());
@@ -328,7 +330,7 @@ impl Site {
         opened.ok()
     }
 
-    /// Ends the standby of a computer for good. Its lender continues.
+    /// Stops a computer from standing by, permanently. Its lender keeps running.
     pub(super) fn stop(&self, computer: char) {
         let daemon = self.daemons.borrow_mut().remove(&computer);
         daemon.unwrap().cancel();
@@ -383,7 +385,8 @@ impl Site {
         let mut watch = Watch::new(server, key);
         let mut members: BTreeMap<String, (Label, Arc<Lent>)> = BTreeMap::new();
         loop {
-            // Opens what is not open. Before a takeover it also finds the devices that have left or joined again.
+            // Open the disks that are not open yet. Before a takeover, read all labels again, to find devices that have left or
+            // joined.
             let is_any_free = watch.is_any_free(clock.now());
             let mut names = self.net.names();
             names.retain(|name| is_any_free || !members.contains_key(name));

@@ -1,4 +1,4 @@
-//! A store lies on the servers of its volume, and a server that is away costs no snapshot.
+//! A store is on the same servers as its volume, and no snapshot is lost because a server is down.
 
 use futures_lite::future::zip;
 use pool_config::StoreKind;
@@ -180,7 +180,7 @@ fn an_operator_who_fails_the_absent_disk_of_the_store_gives_the_snapshots_up() {
     });
 }
 
-/// `b` is off, and has missed a write to the store but none to the volume.
+/// Powers `b` off, and makes it miss a write to the store but none to the volume.
 async fn let_b_miss_a_write_to_the_store(site: &Site, server: &Server) {
     site.net.sleep(ms(10_000)).await;
     site.net.power_off('b');
@@ -192,7 +192,7 @@ async fn let_b_miss_a_write_to_the_store(site: &Site, server: &Server) {
         is_detached(&volume) && is_detached(&store)
     })
     .await;
-    // The last slot is free.
+    // The last slot of the store is free, so this write harms no snapshot.
     let at = store.size_bytes() - BLOCK;
     store.write(at, filled(7)).await.unwrap();
 }

@@ -49,7 +49,7 @@ fn the_other_server_takes_over_and_its_new_slabs_get_their_second_copy_later() {
 
 #[test]
 fn a_failover_onto_a_damaged_sector_of_a_table_loses_nothing() {
-    // The block's checksum is in doubt at first, and stored after the rest.
+    // Without the pause, the block's checksum is in doubt at the failover. After the pause it is stored.
     for rest_ms in [0, 7000] {
         let world = SimWorld::seeded(5402);
         world.run(async {
@@ -92,7 +92,7 @@ fn a_recovery_on_one_server_judges_a_thin_volume_by_its_slabs() {
         prepare(&server.pool).await;
         let mirrored = server.pool.volume_create(thin("mirrored", 8, 2, &[])).await;
         put(&mirrored.unwrap(), 0..2, 1).await;
-        // The volume's own copy is on b, which is then no longer the emptier server.
+        // `on-a` makes the own copy of `single` go to b. `on-b` then makes b the fuller server.
         server
             .pool
             .volume_create(request("on-a", 4, 1, &["a1"]))

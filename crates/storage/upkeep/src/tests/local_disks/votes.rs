@@ -18,7 +18,7 @@ async fn settles(site: &Site, votes: &str, keys: &str) -> Server {
     };
     let what = format!("votes on {votes} and keys on {keys}");
     site.until(&what, is_so).await;
-    // They stay there.
+    // They must stay there.
     site.net.sleep(ms(7000)).await;
     let server = site.server().await;
     assert!(is_so(&server.pool).await, "{what}\n{}", site.story());
@@ -79,7 +79,7 @@ pub(super) async fn traffic(server: &Server, name: &str) -> (u64, u64) {
 
 #[test]
 fn votes_and_keys_stay_on_the_first_server_until_there_are_three_computers() {
-    // A server with two disks has a witness file of its own.
+    // A server with two disks has its own tiebreaker file.
     for (seed, (own, home)) in (0..).zip([("a1", "a"), ("a1 a2", "aaa"), ("a1 a2 a3", "aaa")]) {
         let world = SimWorld::seeded(seed);
         world.run(async {
@@ -168,7 +168,7 @@ fn a_full_disk_does_not_hold_up_the_removal_of_a_computer() {
     }
 }
 
-/// The silence is not noticed yet when the removal begins.
+/// The pool has not yet noticed the silent computer when the removal begins.
 #[test]
 fn a_removal_does_not_make_the_pool_depend_on_a_computer_that_has_just_fallen_silent() {
     for (seed, (leaving, silent)) in (0..).zip([('b', 'w'), ('w', 'b')]) {

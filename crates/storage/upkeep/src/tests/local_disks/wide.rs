@@ -11,7 +11,7 @@ use super::*;
 const GIB: u64 = 1 << 30;
 const BLOCK: u64 = 4096;
 const DEPTH: usize = 8;
-/// The guest writes one block in each of so many extents. That is more than the list of a log holds.
+/// The guest writes one block in each of this many extents, the *places*. That is more than a log can list.
 const PLACES: u64 = 2400;
 const STRIDE_BYTES: u64 = 4 * MIB;
 
@@ -19,9 +19,9 @@ const STRIDE_BYTES: u64 = 4 * MIB;
 enum Kind {
     /// Its log has a list of extents.
     Large,
-    /// Its regions are small, and become wide in runs.
+    /// Its regions are small, and runs of neighbouring regions become wide together.
     Small,
-    /// So do those of its slabs.
+    /// A thin volume, whose slabs have small regions like those of `Small`.
     Thin,
 }
 
@@ -54,7 +54,8 @@ impl Database {
             ..wanted
         };
         let volume = server.pool.volume_create(wanted).await.unwrap();
-        // The chunks of these places take little room in the slabs, and few extents of small regions fill no 8 GiB.
+        // Only the large volume reaches a limit of 8 GiB. The thin volume's chunks take little room in the slabs, and the small
+        // volume has too few extents. So those two get a lower limit.
         let limit_bytes = if kind == Kind::Large {
             8 * GIB
         } else {
@@ -75,7 +76,7 @@ impl Database {
             last_number: Cell::new(0),
         };
         database.write(&server, 0..PLACES).await;
-        // The announcements begin with a sweep, and their list is complete after a flush of the next one.
+        // The announcements to the standby begin at a sweep. The standby's list is complete after the flush of the next sweep.
         for _ in 0..3 {
             database.site.net.sleep(ms(2100)).await;
             database.write(&server, PLACES - 50..PLACES).await;
@@ -116,7 +117,8 @@ impl Database {
         futures_lite::future::zip(self.write(server, places), failing).await;
     }
 
-    /// What a resync copies for a write. The places of a thin volume are neighbours in its slabs, and short gaps are copied too.
+    /// How many bytes a resync copies for one write. The places of a thin volume are neighbours in its slabs, and the short gaps
+    /// between them are copied too.
     fn unit_bytes(&self) -> u64 {
         if self.kind == Kind::Thin {
             64 << 10
@@ -146,7 +148,7 @@ impl Database {
         self.kind == Kind::Thin || (0..PLACES).all(|place| block(0, place) == block(1, place))
     }
 
-    /// Ends all daemons, and checks that `machine` has every acknowledged write and its checksum on its own.
+    /// Ends all daemons, and checks that `computer` alone has every acknowledged write and its checksum.
     async fn assert_complete_on(&self, computer: char) {
         let server = self.site.until("the resync has ended", is_protected).await;
         assert!(self.has_equal_copies(&server), "{:?}", self.kind);
@@ -190,7 +192,7 @@ fn for_each(kinds: &[Kind], test: impl AsyncFn(Database, Server)) {
 
 const ALL: &[Kind] = &[Kind::Large, Kind::Small, Kind::Thin];
 
-/// The bytes that are in doubt, or that a resync would copy, in all parts of the pool.
+/// The bytes that are in doubt, and the bytes that a resync would copy, summed over all volumes and stores.
 fn work_bytes(server: &Server) -> (u64, u64) {
     let parts = server.pool.volumes_and_stores();
     let mirrors = || parts.iter().map(|it| it.mirror());
@@ -254,7 +256,7 @@ fn a_failover_leaves_only_the_last_writes_in_doubt_and_copies_only_those() {
         database.write(&server, 0..100).await;
         site.net.power_on('a');
         site.until("the resync has ended", is_protected).await;
-        // A page of checksums follows each place.
+        // The resync writes one page of checksums for each place.
         let blocks = traffic(&server, "a1").await.1 / BLOCK;
         assert!(blocks < 2 * PLACES + 2000, "{:?}: {blocks}", database.kind);
         database.assert_complete_on('a').await;
@@ -299,7 +301,7 @@ fn a_standby_that_loses_power_gets_only_what_it_has_missed_and_all_checksums() {
             "{:?}: {missed}",
             database.kind
         );
-        // A lone copy keeps the limit.
+        // While a copy is missing, the logs keep to the limit on dirty data, so no region stays wide.
         site.until("the logs are narrow", async |_| wide_bytes(&server) == 0)
             .await;
         let before = traffic(&server, "b1").await.1;
@@ -316,7 +318,7 @@ fn after_a_crash_of_both_a_read_settles_its_own_block_and_a_late_server_gets_wha
     for is_late in [false, true] {
         for_each(&[Kind::Small], async |database, server| {
             let site = &database.site;
-            // All of these places are data, so that they are not copied as holes.
+            // Fill these places with data, so that they are not copied as holes.
             let volume = server.pool.volume("db").unwrap();
             for place in 0..20 {
                 let data = vec![7; (MIB - BLOCK) as usize].into();
@@ -343,7 +345,7 @@ fn after_a_crash_of_both_a_read_settles_its_own_block_and_a_late_server_gets_wha
             site.net.power_on('a');
             site.until("the resync has ended", is_protected).await;
             let blocks = traffic(&server, "a1").await.1 / BLOCK;
-            // Single blocks between holes are not compared, and a page of checksums follows each.
+            // Single blocks between holes are copied without being compared, each with a page of checksums.
             assert!(blocks < 2 * PLACES + 1000, "{is_late}: {blocks}");
             database.assert_complete_on('a').await;
         });

@@ -1,4 +1,4 @@
-//! One bad sector in a snapshot table, or in the map of a clone or of zeroing, costs nothing.
+//! One bad sector in a snapshot table, or in the map of a clone or of zeroed chunks, loses no data.
 
 mod conversion;
 
@@ -185,7 +185,7 @@ fn repair_of(store: &str, disk: usize) -> PoolEvent {
 }
 
 /// Starts the pool once for each rotten sector, each zeroed block and each unreadable block. Outside of long runs, each block
-/// gets one of these harms, and the next block gets another.
+/// gets only one of these kinds of damage, in rotation.
 async fn damage_each_sector(setup: Setup, case: &Case) {
     let mut turns = [9, 0, 8, 7, 9, 3, 8, 1].into_iter().cycle();
     for store in STORES {
@@ -245,7 +245,8 @@ fn a_verification_repairs_each_block_and_records_that() {
         setup.run(async |case| {
             for (store, name) in STORES.into_iter().zip(["v", "c:clone", "z"]) {
                 for (disk, at) in blocks_of(&case.pool, store).await {
-                    // A write to the log would wait behind a late error, and detach the copy.
+                    // Wait until the logs are idle. A write to a log would wait behind the slow read error, and get the copy
+                    // detached.
                     case.world.clock().sleep(Duration::from_secs(30)).await;
                     let (events, before) = (watch(&case.pool), peek(&case.world, (disk, at)));
                     case.world.damage(disk, at + BLOCK + 33, damage::kind());

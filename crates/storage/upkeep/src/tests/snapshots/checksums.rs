@@ -42,7 +42,7 @@ async fn page(volume: &TestVolume, at: u64) -> Option<u64> {
     }
 }
 
-/// The pages in the first MiBs of a volume that do not have the number 1.
+/// The pages in the first `mib` MiB of a volume that do not hold the number 1, each with its content.
 async fn others(volume: &TestVolume, mib: u64) -> Vec<(u64, Option<u64>)> {
     let mut found = Vec::new();
     for at in (0..mib * MIB).step_by(PAGE as usize) {
@@ -75,7 +75,7 @@ impl Case {
         assert_eq!(self.state(name), ChecksumState::default());
     }
 
-    /// Until no job runs, and all copies are complete and clean.
+    /// Waits until no job runs, and all copies are complete and clean.
     pub(super) async fn until_idle(&self) {
         let is_idle = |volume: &TestVolume| {
             let record = volume.record();
@@ -99,7 +99,7 @@ impl Case {
         (name[1..].parse().unwrap(), place.device_offset_bytes)
     }
 
-    /// Damages a sector in the way that the test runs with.
+    /// Damages a sector of one copy, with the kind of damage that this test run uses.
     fn damage(&self, volume: &TestVolume, plex: usize, at: u64) {
         let (disk, at) = self.place(volume, Area::Public { plex }, at + 100);
         self.world.damage(disk, at, damage::kind());
@@ -257,7 +257,7 @@ fn a_snapshot_is_named_although_the_keeper_looks_while_its_chunk_is_saved() {
         case.take("s").await;
         case.until_idle().await;
         case.damage_all(&case.v, 2 * MIB);
-        // On slow disks, the keeper scans between the mark and the entry.
+        // The disks are slow, so the keeper scans after the saved block is marked as damaged and before the table has its entry.
         (0..2).for_each(|disk| case.world.hard_disk(disk, 100_000));
         case.v.write(2 * MIB, numbered(2, PAGE)).await.unwrap();
         case.pass(30).await;
@@ -320,7 +320,7 @@ fn many_findings_make_few_events() {
                     _ => None,
                 }),
         );
-        // There is at most one in 30 s. Late errors make the reads last for many minutes.
+        // There is at most one event in 30 s. Slow read errors make the reads last for many minutes.
         let most = (case.world.time() - began).as_secs() as usize / 30;
         assert!((2..=most).contains(&sizes.len()), "{sizes:?}");
         assert_eq!(sizes.iter().sum::<u64>(), 100 * PAGE);
@@ -401,7 +401,8 @@ fn the_job_keeps_its_pause_over_a_restart_and_leaves_copies_that_differ() {
                 )),
                 1
             );
-            // The job rewrites an unreadable block, because it has only one version.
+            // An unreadable block leaves only one version, so the job rewrites it. Rot leaves two versions, which stay
+            // unprotected.
             let expected = if damage::is_rot() { 1..2 * MIB } else { 0..1 };
             assert!(expected.contains(&case.state("v").unprotected_bytes));
             volume_repair_believing(&case.pool, "v", "d0")

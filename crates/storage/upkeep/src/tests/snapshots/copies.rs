@@ -12,7 +12,8 @@ use volume_manager::pool::{block_checksums, devices, jobs, snapshots, transfers}
 
 const DISKS: usize = 3;
 const STEPS: u64 = 30;
-/// Clients write only at these places, so that a check need not read more. Each is across the end of a chunk, or of a region.
+/// Clients write only at these offsets, so that a check need not read the whole volume. All but the first are just before the end
+/// of a chunk or region, so that writes cross it.
 const PLACES: [u64; 5] = [0, 60 << 10, 200 << 10, MIB - 4096, 2 * MIB - 4096];
 const PLACE_BYTES: u64 = 8192;
 const SIZE_BYTES: u64 = 2 * MIB + 4096;
@@ -32,11 +33,11 @@ pub(super) struct Counts {
 
 #[derive(Clone, Default)]
 struct Model {
-    /// Of `s`, `c` and `w`: each sector has its acknowledged number, or the one that is being written.
+    /// For `s`, `c` and `w`: the two numbers that each sector may hold, the acknowledged one and the one that is being written.
     volumes: BTreeMap<&'static str, [Numbers; 2]>,
     /// The volume that is being created or deleted, and may not be there.
     in_doubt: Option<&'static str>,
-    /// What `r` may be as a whole: absent, or its last snapshot and its content.
+    /// The allowed states of `r`: absent, or the name of its last snapshot and its content.
     received: Vec<Option<(String, Numbers)>>,
 }
 
@@ -46,7 +47,7 @@ struct History {
     world: SimWorld,
     pool: TestPool,
     model: Rc<RefCell<Model>>,
-    /// Held while a volume is written, and by whoever needs it at rest.
+    /// A lock for each volume. It is held during each write, and by any step that needs the volume unchanged.
     turns: Rc<BTreeMap<&'static str, async_lock::Mutex<()>>>,
     counts: Rc<RefCell<Counts>>,
 }
@@ -208,7 +209,7 @@ impl History {
                 )
                 .await,
             );
-            // A view has no job, and the clone's may have ended.
+            // Ignore the error: a view has no job, and the clone's job may have ended.
             let _ = jobs::control(
                 &self.pool,
                 name,
@@ -267,7 +268,7 @@ impl History {
         self.check_received().await;
     }
 
-    /// The pool may refuse a change of the copies, because another job is running.
+    /// Does one random operation. The pool may refuse a change of the copies, because another job is running.
     async fn operate(&self, step: u64) {
         let disk = self.world.chance(0..DISKS as u64) as usize;
         let device = format!("d{disk}");
@@ -298,7 +299,7 @@ impl History {
                 }
             }
             _ => {
-                // Long enough at rest for some regions to become clean.
+                // Stop the writes for long enough that some regions become clean.
                 let at_rest = self.turns["s"].lock().await;
                 self.sleep(8000).await;
                 drop(at_rest);
@@ -375,7 +376,8 @@ pub(super) fn run(seed: u64, landings: u64, counts: &Rc<RefCell<Counts>>) {
             chunk_bytes: 16 << 10 << (seed % 3),
             step_bytes: MIB,
         };
-        // A clone is not zeroed when it is created, so free space must not be zero.
+        // Fill the free space with old data. A clone is not zeroed when it is created, and the test must notice if that data
+        // shows.
         let device = testing::device_record(&pool, "d0").await.unwrap();
         (0..DISKS).for_each(|disk| {
             world.overwrite(

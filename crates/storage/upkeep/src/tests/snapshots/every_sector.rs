@@ -18,7 +18,8 @@ fn preempted() -> Keys {
     keys(2)
 }
 
-/// Fills a pool. The last change of the keys, the quorum region and the configuration each takes access away.
+/// Fills a pool. In the keys, the quorum region and the configuration, the last change takes access away. So a fallback to an
+/// older version would be noticed.
 async fn fill_pool(world: &SimWorld, disks: usize) -> (TestPool, Arc<EventList>) {
     let (pool, events) = pool(world, &vec![DISK_MIB; disks]).await;
     prepare(&pool).await;
@@ -225,7 +226,7 @@ fn a_sector_that_fails_late_undoes_nothing_and_costs_no_copy() {
         for block in sectors.chunk_by(|a, b| a / 4096 == b / 4096) {
             let (at, mut magic) = (block[0], [0; 7]);
             images[0].read(at, &mut magic);
-            // The sample has the first two blocks of each kind in each area.
+            // A short run damages only the first two blocks of each kind in each area.
             let kind = if magic.starts_with(b"R") {
                 magic
             } else {
@@ -261,7 +262,7 @@ fn a_sector_that_fails_late_undoes_nothing_and_costs_no_copy() {
     assert!(failures.is_empty(), "{failures:#?}");
 }
 
-/// The other disks have a majority of the configuration, so the opening does not wait for this one.
+/// The other disks have a majority of the configuration, so opening the pool does not wait for the slow error of this disk.
 #[test]
 fn a_late_error_in_the_configuration_closes_no_volume_whose_keys_are_only_on_that_disk() {
     let world = SimWorld::seeded(63);
@@ -305,7 +306,7 @@ fn damage_is_repaired_by(verify: impl AsyncFnOnce(&SimWorld, &TestPool)) {
         let keys = pool.volume("plain").unwrap().record().keys[0].extent;
         // Both copies of the first page of the configuration, and both headers of the keys.
         let places = [0, MIB + 16384, MIB + 20480, keys.offset_bytes, keys.offset_bytes + 4096];
-        // Two unreadable headers are never overwritten, because they may be of a later commit.
+        // Leave one header readable. Two unreadable headers are never overwritten, because they may belong to a later commit.
         for at in places.into_iter().take(if damage::is_rot() { 5 } else { 4 }) {
             world.damage(0, at + 70, damage::kind());
         }

@@ -24,7 +24,7 @@ const STEPS: u64 = 40;
 /// Which of the volumes are thin.
 const THICK: [bool; 2] = [false; 2];
 const WITH_THIN: [[bool; 2]; 3] = [[true, true], [true, false], [false, true]];
-/// One of so many crash points goes on writing, and crashes again.
+/// On average, one in this many crashed copies of a history continues to write, and crashes again.
 const CONTINUED: u64 = 4;
 
 #[derive(Debug, Default)]
@@ -78,7 +78,7 @@ impl History {
             let name = VOLUMES[self.world.chance(0..2) as usize];
             let volume = self.volume(name);
             let rounds = volume.size_bytes() / BLOCK / (RUN * WRITERS) as u64;
-            // The second half of a clone is left to its job.
+            // Leave the second half of a clone unwritten, so that its job has to fill it.
             let rounds = rounds >> u32::from(volume.record().origin.is_some());
             let start = (self.world.chance(0..rounds) as usize * WRITERS + writer) * RUN;
             let sectors = start..start + self.world.chance(1..RUN as u64 + 1) as usize;
@@ -100,7 +100,7 @@ impl History {
         }
     }
 
-    /// Compares the snapshots with one name with the oracle. Returns what those hold that are not lost.
+    /// Compares the snapshots called `name` with the oracle. Returns the content of those that are not lost.
     async fn check_group(&self, name: &str) -> Content {
         let group = self.oracle.borrow().groups[name].clone();
         let what = format!("seed {}: snapshot {name}", self.seed);
@@ -168,7 +168,8 @@ impl History {
         }
     }
 
-    /// Outside the ranges that the volume names, its snapshots are zero, and equal to the one before. The ranges come in pages.
+    /// Checks the ranges that a volume reports for its snapshots, which it returns in pages. A snapshot is zero outside its
+    /// allocated ranges, and equal to the previous snapshot outside its changed ranges.
     async fn check_ranges(&self, volume: &TestVolume) {
         let oracle = self.oracle.borrow().clone();
         let record = volume.record();
@@ -397,7 +398,7 @@ impl History {
         }
     }
 
-    /// Crashes a copy of the history, and checks it. The copy may go on for a while, and crash again.
+    /// Crashes a copy of the history, and checks it. The copy may continue for a while, and crash again.
     fn crash(&self, may_continue: bool) {
         let seed = self.world.chance(0..u64::MAX);
         let stop = if seed.is_multiple_of(5) {
@@ -432,7 +433,7 @@ impl History {
             };
             copy.check_volumes(false).await;
             if may_continue && world.chance(0..CONTINUED) == 0 {
-                // What a crash has left of a batch or of a snapshot must not mislead later ones.
+                // The remains of a batch or a snapshot that the crash has interrupted must not corrupt later ones.
                 (0..WRITERS).for_each(|writer| drop(spawn(copy.clone().write_forever(writer))));
                 if world.chance(0..2) == 0 && !copy.has_failed_device().await {
                     copy.take("later", &VOLUMES, false, None).await;
@@ -502,7 +503,7 @@ fn run(disks: Disks, thin: [bool; 2], seed: u64, landings: u64, counts: &Rc<RefC
                 false => drop(pool.volume_create(wanted).await.unwrap()),
             }
             if pool.volume(name).unwrap().record().zeroing().is_some() {
-                // So slow that the zeroing lasts for much of the history.
+                // Limit the rate, so that the zeroing lasts for much of the history.
                 pool.volume(name).unwrap().origin().set_creating(true);
                 jobs::control(&pool, name, JobControl::Rate(Some(32 << 10)))
                     .await
@@ -550,7 +551,7 @@ fn run(disks: Disks, thin: [bool; 2], seed: u64, landings: u64, counts: &Rc<RefC
             history.sleep(if is_tight { 400 } else { 100 }).await;
             history.operate(step).await;
             if has_clone && step >= STEPS * 2 / 3 {
-                // It may reach a job that changes the copies, or the clone may be filled already.
+                // Ignore the result: the command may reach a job that changes the copies, or the clone may be filled already.
                 drop(jobs::control(&history.pool, "y", JobControl::Resume).await);
             }
         }
@@ -575,7 +576,7 @@ fn run(disks: Disks, thin: [bool; 2], seed: u64, landings: u64, counts: &Rc<RefC
     });
 }
 
-/// The writes to a disk for each crash point of the tests below.
+/// The average number of disk writes between two crash points in the tests below.
 fn landings() -> u64 {
     if random::is_long() { 300 } else { 600 }
 }
@@ -658,8 +659,8 @@ fn a_seed_gives_the_same_trace_twice() {
     });
 }
 
-/// Runs at least one history of each kind, and further ones until enough crash points are checked. `RINGFENCE_ONLY_COPIES` leaves
-/// out those of this module.
+/// Runs at least one history of each kind, and further ones until enough crash points are checked. With `RINGFENCE_ONLY_COPIES`,
+/// it runs only the histories of the module `copies`.
 #[test]
 #[ignore = "takes minutes: cargo xtask sim --snapshots"]
 fn long_run() {

@@ -1,4 +1,5 @@
-//! What a volume and its snapshots may hold. It knows the clients' writes and the operator's commands, and nothing of stores.
+//! The model of what a volume and its snapshots may hold. It knows the clients' writes and the operator's commands, and nothing
+//! of stores.
 //!
 //! Each sector belongs to one writer, whose writes follow each other across all volumes. So a group of snapshots must show, for
 //! each writer, all of its writes up to some point and none after it.
@@ -7,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 pub(super) const WRITERS: usize = 4;
-/// How many sectors in a row belong to one writer. A chunk has those of several.
+/// How many consecutive sectors belong to one writer. A chunk has the sectors of several writers.
 pub(super) const RUN: usize = 4;
 
 /// The number in each sector, by volume.
@@ -25,13 +26,13 @@ pub(super) struct Write {
 pub(super) struct Group {
     pub(super) volumes: Vec<&'static str>,
     pub(super) is_reserved: bool,
-    /// It was taken and no deletion has begun. Otherwise it may be there or not, but on all of its volumes.
+    /// True if the snapshots were taken and no deletion has begun. Otherwise they may exist on all of their volumes, or on none.
     pub(super) must_exist: bool,
-    /// How many writes of each writer were acknowledged when it was asked for.
+    /// How many writes of each writer were acknowledged when the snapshots were requested.
     pub(super) at_least: [usize; WRITERS],
-    /// How many had begun when it was taken.
+    /// How many writes of each writer had begun when the snapshots were taken.
     pub(super) at_most: Option<[usize; WRITERS]>,
-    /// What it held when it was first read.
+    /// The content of the snapshots when they were first read.
     pub(super) shadow: Option<Content>,
 }
 
@@ -39,7 +40,7 @@ pub(super) struct Group {
 pub(super) struct Oracle {
     /// The content before the first of `writes`. Sectors beyond it are zero.
     base: Content,
-    /// Those that have begun, by writer.
+    /// The writes that have begun, by writer.
     pub(super) writes: [Vec<Write>; WRITERS],
     pub(super) acknowledged: [usize; WRITERS],
     pub(super) groups: BTreeMap<String, Group>,
@@ -60,7 +61,7 @@ impl Oracle {
         excused.is_some_and(|(name, bytes)| *name == volume && bytes.contains(&offset_bytes))
     }
 
-    /// No write is under way, every snapshot has its shadow, and the volumes hold this.
+    /// Restarts the model from `content`. No write may be in flight, and every snapshot must have its `shadow`.
     pub(super) fn start_from(&mut self, content: Content) {
         (self.base, self.writes, self.acknowledged) = (content, Default::default(), [0; WRITERS]);
     }

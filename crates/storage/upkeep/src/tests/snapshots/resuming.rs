@@ -68,7 +68,8 @@ impl Case {
         self.v.record().rollback().map_or(0, |it| it.done_bytes)
     }
 
-    /// Begins a resumable increment to the first snapshot. Returns its first ID and its present one.
+    /// Begins a resumable incremental transfer on top of the first snapshot. Returns its first ID, and its ID after it was
+    /// resumed.
     async fn resumable(&self) -> (Uuid, Uuid) {
         let base = self.v.record().snapshots[0].uuid;
         let first = transfers::increment(&self.pool, "v", base, "next", 0)
@@ -278,7 +279,7 @@ fn a_verification_reads_no_hole_unless_another_copy_has_data_there() {
     });
 }
 
-/// The client's rule: it repeats what no flush has covered.
+/// After a power cut, the client resumes the transfer and repeats all writes that no flush has covered.
 #[test]
 fn a_transfer_is_whole_or_undone_whenever_the_power_fails() {
     const CHUNKS: u64 = MIB / CHUNK;
@@ -305,7 +306,7 @@ fn a_transfer_is_whole_or_undone_whenever_the_power_fails() {
                     crashes += 1;
                     let returns = crashes % 4 != 0;
                     case.after_power_cut(crashes, async |case| {
-                        // An ID from before the power cut cannot vouch for writes that are lost.
+                        // The ID from before the power cut is refused, because writes that were made with it may be lost.
                         assert!(is_no_transfer(
                             transfers::transfer_flush(&case.pool, "v", id).await
                         ));

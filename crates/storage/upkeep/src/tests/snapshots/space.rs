@@ -137,7 +137,7 @@ fn the_room_of_a_deleted_reservation_goes_back_to_the_pool() {
             case.take("s").await;
             case.reserve("reserved").await.unwrap();
             let reserved_bytes = case.store().size_bytes();
-            // A table that is read again knows of the reservation only after a moment.
+            // After a restart the table learns of the reservation only after a moment. The store must not shrink meanwhile.
             case.after_restart(async |case| {
                 case.world.clock().sleep(Duration::from_secs(30)).await;
                 assert_eq!(case.store().size_bytes(), reserved_bytes);

@@ -59,7 +59,7 @@ async fn put(volume: &TestVolume, chunks: std::ops::Range<u64>, number: u64) {
     }
 }
 
-/// The one number of each chunk, without the zeroes at the end.
+/// The number in each chunk, without the trailing chunks of zeroes. All sectors of a chunk must have the same number.
 fn by_chunk(sectors: &[u64]) -> Vec<u64> {
     let mut chunks = Vec::new();
     for chunk in sectors.chunks((CHUNK / BLOCK) as usize) {
@@ -102,7 +102,7 @@ fn used_slots(pool: &TestPool) -> u32 {
         .sum()
 }
 
-/// The stores that snapshots and clones of thick volumes have.
+/// The names of the pool's stores other than slabs. Only snapshots and clones of thick volumes need those.
 fn stores(pool: &TestPool) -> Vec<String> {
     let all = pool.volumes_and_stores().into_iter();
     let stores = all.filter(|it| it.is_store() && !it.record().is_slab());

@@ -26,7 +26,7 @@ pub(super) async fn leave_old_data(pool: &TestPool, mib: u64, on: &[&str]) {
             .volume_create(request(&format!("old{number}"), mib, 1, &[device]))
             .await
             .unwrap();
-        // The copies differ too.
+        // Each disk gets another number, so that copies that are not zeroed differ.
         overwrite(&old, OLD + number as u64).await;
         old.flush().await.unwrap();
     }
@@ -77,7 +77,7 @@ fn unzeroed(size_bytes: u64, on: &[&str], test: impl AsyncFnOnce(Case)) {
     });
 }
 
-/// The sectors that are not zero, with their numbers. One that no test wrote has the largest number.
+/// The sectors that are not zero, with their numbers. A sector that is not filled with a single number gets `u64::MAX`.
 async fn written(volume: &TestVolume) -> Vec<(u64, u64)> {
     let (read, data) = volume
         .read(0, aligned_buffer(volume.size_bytes() as usize))
@@ -398,7 +398,8 @@ fn a_sparse_clone_of_four_tebibytes_takes_few_operations() {
         let clone = snapshots::create_clone(&pool, request("c", 0, 1, &[]), &source)
             .await
             .unwrap();
-        // Operations of all kinds are numbered, so reads, flushes and timers count too. Batches of 512 MiB would be 8,192.
+        // Operations of all kinds are numbered, so reads, flushes and timers count too. Filling in batches of 512 MiB would take
+        // 8,192 batches.
         let operations = Arc::new(parking_lot::Mutex::new(Vec::new()));
         let seen = operations.clone();
         world.observe(move |landing| seen.lock().push(landing.operation));

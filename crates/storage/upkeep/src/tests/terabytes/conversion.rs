@@ -1,10 +1,10 @@
-//! Logs in the format of version 0.2.0 get their lists while guests write.
+//! Region logs in the format of version 0.2.0 get their lists of extents while guests write.
 
 use super::*;
 use volume_manager::pool::jobs::WhichPlex;
 use volume_manager::pool::{devices, jobs, region_logs};
 
-/// The smallest size with regions of more than one extent, rounded up.
+/// A round size that is just large enough for a region to have more than one extent.
 const LARGE_BYTES: u64 = 64 * GIB;
 
 fn has_lists(volume: &Volume<SimDevice>) -> bool {
@@ -133,7 +133,7 @@ fn a_full_configuration_is_reported_and_the_volume_keeps_working() {
     world.run(async {
         let (pool, volume) = old_pool(&world, false).await;
         config_room::fill_up(&pool).await;
-        // Version 0.2.0 kept no reserve. A change of the serial number may use it up.
+        // Version 0.2.0 kept no reserve in the configuration. Use the reserve up with a long serial number.
         let serial = volume.record().serial.clone();
         for bits in (0..19).rev() {
             let longer = pool.change_settings(&volume, |record| {

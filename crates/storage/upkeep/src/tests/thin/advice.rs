@@ -1,4 +1,4 @@
-//! The advice of refusals that concern a slab is followed, and works.
+//! When a command is refused because of a slab, following the advice in the error works.
 
 use pool_device::counter::Counters;
 

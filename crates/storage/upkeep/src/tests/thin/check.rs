@@ -70,7 +70,7 @@ async fn assert_is_repaired(world: &SimWorld, disks: &[usize], damaged: &DeviceS
     assert_ne!(get(&pool.volume("v").unwrap(), 0).await.unwrap(), 0);
     world.clock().sleep(Duration::from_secs(5)).await;
     if !::damage::is_rot() {
-        // The mirror rewrites such a sector before the table is read.
+        // The mirror rewrites an unreadable sector before the table is read, so there is no event for the slab.
         world.clock().sleep(Duration::from_secs(30)).await;
         let at = damaged.sector * BLOCK;
         return assert!(!copy.is_unreadable(disk_of(damaged), &(at..at + BLOCK)));
@@ -148,7 +148,7 @@ fn the_sectors_of_a_striped_slab_are_traced_to_their_chunks_and_to_its_table() {
         (world.after(Stop::Kill, 1), tables, sectors)
     });
     world.run(async {
-        // What a sector holds says which chunk it is of.
+        // The content of a sector shows which chunk it belongs to.
         let chunk_in = |sector: &DeviceSector| {
             let mut data = [0; 8];
             world

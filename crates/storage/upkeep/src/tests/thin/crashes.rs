@@ -4,7 +4,8 @@ use super::*;
 use block::simulation::{Effect, Fault, Operations, Stop};
 use volume_manager::pool::snapshots;
 
-/// Runs `story` on a pool that `setting` has prepared, and then `check` after each possible power cut, with the last mark.
+/// Runs `story` on a pool that `setting` has prepared. Then it runs `check` after each possible power cut, with the last number
+/// that the story has passed to `SimWorld::mark` before the cut.
 fn after_each_write(
     is_hard_disk: bool,
     setting: impl AsyncFn(&TestPool),
@@ -17,7 +18,7 @@ fn after_each_write(
         if is_hard_disk {
             world.hard_disk(0, 400 * MIB);
         }
-        // What deleted volumes have left.
+        // Fill the free space with old data, as deleted volumes leave it.
         let device = config(&pool).await.devices.pop_first().unwrap().1;
         world.overwrite(0, device.data_offset_bytes, &chunk_of(666).repeat(128));
         setting(&pool).await;

@@ -111,7 +111,8 @@ fn a_pool_can_keep_all_snapshots() {
     lose_snapshots(Some(GiveUpSnapshots::None), &[]);
 }
 
-/// Fills a pool that has this setting through the volume `v`.
+/// Fills a pool through the volume `v`, with `whose` as the setting for giving up snapshots. Checks that the `expected` snapshots
+/// are lost.
 fn lose_snapshots(whose: Option<GiveUpSnapshots>, expected: &[&str]) {
     let world = SimWorld::seeded(5203);
     world.run(async {

@@ -258,7 +258,7 @@ fn a_branch_that_nothing_names_is_merged_into_its_only_child() {
     });
 }
 
-/// How many records were visited for the sums over all volumes, and for the map.
+/// How many records the pool has visited to compute its sums over all volumes, and to update the map of thin volumes.
 async fn visits(pool: &TestPool) -> u64 {
     pool.lock().await.visited_records() + thin::map(pool).visited_records()
 }
@@ -377,7 +377,7 @@ fn a_write_gets_the_free_slots_of_a_slab_that_is_being_emptied() {
         pool.volume_create(request("rest", mib, 1, &[]))
             .await
             .unwrap();
-        // A slow job keeps the one that empties the slab in the queue.
+        // A slow job takes the only place in the job engine, so that the job that empties the slab stays queued.
         world.add(8192 * MIB, 512);
         add(&pool, &world, 1).await;
         jobs::set_limit(&pool, Some(1)).await.unwrap();

@@ -337,7 +337,7 @@ fn after_a_recovery_nothing_is_erased_until_the_operator_agrees() {
         .await;
         let b = pool.volume_create(thin("b", 8, 1, &["d0"])).await.unwrap();
         world.clock().sleep(Duration::from_secs(3)).await;
-        // The configuration on d0 misses what follows: the slab that `b` lists, and the branch of `c`.
+        // Save the configuration on d0, to restore it later. It will lack the slab that `b` gets below, and the branch of `c`.
         let mut devices = config(&pool).await.devices.into_values();
         let start = pool_device::label::CONFIG_OFFSET_BYTES;
         let mut old = vec![

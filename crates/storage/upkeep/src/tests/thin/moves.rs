@@ -26,7 +26,7 @@ fn ms(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)
 }
 
-/// Fills the data area of a disk with what deleted volumes have left, so that no read may return it.
+/// Fills the data area of a disk with `number`, like the old data of deleted volumes. No read may return that number.
 async fn poison(world: &SimWorld, pool: &TestPool, disk: usize, number: u64) {
     let devices = config(pool).await.devices;
     let device = devices
@@ -92,7 +92,8 @@ fn to(devices: &[&str], rate: Option<u64>) -> Migrate {
     }
 }
 
-/// Begins a move that goes chunk by chunk, as those of version 0.4.0 do, and those whose old devices have no room.
+/// Begins a move that copies chunk by chunk. Version 0.4.0 always moves like that, and so does a move whose old devices have no
+/// room.
 async fn migrate_chunks(pool: &TestPool, volume: &str, request: Migrate) -> JobInfo {
     testing::MOVES_AS_0_4_0.set(true);
     let begun = jobs::migrate(pool, volume, request).await;

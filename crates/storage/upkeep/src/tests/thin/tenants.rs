@@ -26,7 +26,7 @@ async fn settle(world: &SimWorld) {
     world.clock().sleep(Duration::from_secs(4)).await;
 }
 
-/// Overwrites the whole volume, and takes the snapshot `s` with this number.
+/// Overwrites the whole volume, and takes the snapshot `s{number}`.
 async fn rewrite(world: &SimWorld, pool: &TestPool, number: u64) {
     put(&pool.volume("acme/v").unwrap(), 0..CHUNKS, number).await;
     take_snapshot(pool, "acme/v", &format!("s{number}"), number as i64).await;
@@ -75,7 +75,7 @@ fn a_tenant_loses_its_own_snapshots_before_it_can_fill_the_pool() {
         let other = pool.volume_create(thin("other", 64, 1, &[])).await.unwrap();
         put(&other, 0..10 * CHUNKS, 1).await;
 
-        // Whatever else it creates takes the room of its snapshots. The one that a backup builds on goes last.
+        // Each new volume of the tenant takes room from its snapshots. The snapshot that a backup builds on is given up last.
         for (name, left) in [
             ("acme/a", &["s2", "s3", "s50"][..]),
             ("acme/b", &["s2", "s50"]),

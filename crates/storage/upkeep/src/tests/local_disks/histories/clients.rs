@@ -18,7 +18,7 @@ pub(super) struct Blocks {
 }
 
 impl Blocks {
-    /// Whether the volume knows that its copies may differ there.
+    /// Whether the volume knows that its copies may differ in these blocks.
     pub(super) fn are_unsettled(self, volume: &Volume<Lent>) -> bool {
         let (unsettled, ends) = (
             volume.mirror().unsettled(),
@@ -36,7 +36,7 @@ impl Blocks {
 /// Blocks of a volume, or with `None` its keys.
 pub(super) type Item = (&'static str, Option<Blocks>);
 
-/// The writes to an item are numbered.
+/// The numbers of the last write that was sent to an item, and of the last that was acknowledged.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Numbers {
     pub(super) sent: u64,
@@ -111,8 +111,10 @@ impl History {
         2 * current.count() > health.len()
     }
 
-    /// What each copy that counts as current has in these blocks, by the path of its disk. It looks at the disks themselves.
-    /// A thin volume's own copies have none of its data. A copy that a silent fault has damaged there is left out.
+    /// The numbers that each current copy has in these blocks, with the path of its disk. It reads the disks directly.
+    ///
+    /// It leaves out a thin volume's own copies, which have none of its data, and a copy that a silent fault has damaged in these
+    /// blocks.
     pub(super) fn copies(
         &self,
         server: &Server,
@@ -152,9 +154,10 @@ impl History {
             .collect()
     }
 
-    /// Writes the next number to an item, or reads it. If that succeeds, it returns the number in each block, or in the keys.
-    /// A read returns no numbers if silent faults have damaged the blocks, and the pool has rightly refused them or could not
-    /// know.
+    /// Writes the next number to an item, or reads the item. On success it returns the number in each block, or in the keys.
+    ///
+    /// A read returns an empty list if silent faults have damaged the blocks, and the pool has either rightly refused the read or
+    /// could not have noticed the damage.
     pub(super) async fn ask(
         &self,
         server: &Server,
@@ -224,11 +227,13 @@ impl History {
         answer.ok()
     }
 
-    /// Asks every server that thinks that it serves, and does not wait. A server has at most one write and one read of an item.
+    /// Sends the request to every server that considers itself active, and does not wait for the answers. A server has at most
+    /// one write and one read of an item in flight.
     fn ask_all(self: &Rc<Self>, item: Item, is_write: bool) {
         for server in self.site.servers() {
             let request = (server.computer, item, is_write);
-            // A write would hold up the reads of a frozen server, which only its lease may stop.
+            // A frozen server gets no write. The write would hold up its reads, and the test checks that the lease alone stops
+            // those.
             let is_frozen = !self.site.net.reaches(server.computer, server.computer);
             if !(is_frozen && is_write) && self.unanswered.borrow_mut().insert(request) {
                 let this = self.clone();
@@ -251,8 +256,8 @@ impl History {
         });
     }
 
-    /// Each item is written at its own pace. Some are written so seldom that their regions become clean. Now and then several
-    /// random items are written at once. Readers ask for any.
+    /// Starts the clients. Each item is written at its own pace, and some so seldom that their regions become clean. Now and then
+    /// several random items are written at once. Reads go to random items.
     pub(super) fn load(self: &Rc<Self>) {
         for item in self.items() {
             let paces = match item.1 {
@@ -273,7 +278,8 @@ impl History {
     }
 }
 
-/// Whether the keys are following the votes back to one server. For a moment they need two particular computers.
+/// Whether the votes have moved back to one server, and the keys have not followed yet. During that move the keys need two
+/// particular computers.
 async fn are_keys_gathered(server: &Server, volume: &str) -> bool {
     let places = Places::of(&server.pool).await;
     let computers = |paths: &[String]| BTreeSet::from_iter(paths.iter().map(|it| computer_of(it)));
@@ -284,7 +290,7 @@ fn numbers_of(data: &[u8]) -> Vec<u64> {
     data.chunks(BLOCK as usize).map(number_of).collect()
 }
 
-/// Writes `number` to blocks or to the keys, or reads them. Returns what is there.
+/// Writes `number` to the blocks or to the keys, or reads them if it is `None`. Returns the numbers that they hold.
 async fn perform(
     net: &Net,
     audit: &Audit,
@@ -316,7 +322,7 @@ async fn perform(
     let data = data.freeze();
     let mut written = volume.write(first * BLOCK, data.clone()).await;
     if written.as_ref().is_err_and(is_explained) {
-        // A write of the whole 4 KiB heals them. No other item has blocks there.
+        // The blocks are damaged, and only a write of the whole 4 KiB repairs them. No other item has blocks in those 4 KiB.
         let start = first / 8 * 8;
         let mut whole =
             aligned_buffer((((first + count).next_multiple_of(8) - start) * BLOCK) as usize);
@@ -346,7 +352,7 @@ async fn perform_on_keys(
             }
         }
     };
-    // As the logical unit does.
+    // After a failed commit, find out whether it took effect, as the logical unit does.
     let state = keys(number as u32);
     match region.commit(&state).await {
         Err(error) if !region.recover().await.is_ok_and(|found| found == state) => {

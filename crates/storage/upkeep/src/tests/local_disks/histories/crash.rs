@@ -8,9 +8,9 @@ use volume_manager::pool::devices;
 
 /// The average number of writes that land between two crash points: in a quiet pool, and during a fault or a write of a client.
 const LANDINGS: [u64; 2] = [100, 14];
-/// So many acknowledgements are followed by one crash point on average.
+/// On average, one in this many acknowledgements is followed by a crash point.
 const ACKNOWLEDGEMENTS: u64 = 15;
-/// One of so many crash points is followed by a full restart. That takes as long as ten openings.
+/// On average, one in this many crash points is followed by a full restart, which takes as long as opening the pool ten times.
 const RESTARTS: u64 = 20;
 /// Longer than two computers need to open the pool.
 const OPENING: Duration = Duration::from_secs(6);
@@ -25,7 +25,7 @@ const PARTITIONS: [&[(char, char)]; 7] = [
     &[('b', 'a'), ('b', 'w')],
 ];
 
-/// What the reads of a crash point have returned. No write is under way, so it must be returned again.
+/// The results of the reads after a crash point. No write is in flight, so later reads must return the same.
 type Seen = BTreeMap<Item, Vec<u64>>;
 
 impl History {
@@ -53,7 +53,7 @@ impl History {
     }
 
     fn crash_point(&self, is_in_write: bool) {
-        // The history is the same, however many of its crash points are checked.
+        // Always draw the seed, so that the history does not depend on how many of its crash points are checked.
         let seed = self.chance(0..u64::MAX);
         if self
             .checks_one_in
@@ -88,7 +88,7 @@ impl History {
         counts.full_restarts += u64::from(!is_checked);
     }
 
-    /// The same seed loses and tears the same writes.
+    /// A copy of the history in which all computers have lost power. The same seed loses and tears the same writes.
     fn after_power_loss(&self, seed: u64) -> History {
         let site = self.site.after_power_loss(seed);
         History {
@@ -104,7 +104,8 @@ impl History {
         }
     }
 
-    /// Opens the pool on `machine`, which does not reach `absent`. Checks what it serves, and returns whether that is everything.
+    /// Opens the pool on `computer`, which cannot reach `absent`. Checks the items that it serves, and returns whether it serves
+    /// all.
     async fn open(&self, computer: char, absent: Option<char>) -> bool {
         let (site, net) = (&self.site, &self.site.net);
         let _watching = self.audit.auditor.watch();
@@ -173,7 +174,7 @@ impl History {
             cuts.iter().for_each(|(one, other)| net.mend(*one, *other));
             site.note("the partition is over".to_owned());
         }
-        // The server may still change, if the other server was about to take over.
+        // The active server may still change, if the other server was about to take over.
         for _ in 0..3 {
             let what = format!("seed {}: all is served after a crash", self.seed);
             let server = site.until(&what, async |it| self.is_back(it).await).await;
@@ -208,7 +209,7 @@ impl History {
         }
     }
 
-    /// Whether the item is served. All copies that count as current must have exactly what is read.
+    /// Reads an item, and returns whether it is served. All current copies must hold exactly the data that was read.
     async fn read(&self, server: &Server, item: Item, seen: &mut Seen) -> bool {
         let Some(found) = self.ask(server, item, false).await else {
             return false;

@@ -1,4 +1,4 @@
-//! The faults of a history. It continues after each of them.
+//! The faults that a history injects. Unlike a crash point, a fault happens in the history itself.
 
 use super::*;
 
@@ -77,7 +77,8 @@ impl History {
         site.note(format!("fault {kind} of {one} is over"));
     }
 
-    /// Waits for a moment right after a write has landed. Most writes happen while something changes.
+    /// Waits until up to `most` writes have landed, or up to 6 s. Most writes happen while the pool changes, so faults tend to
+    /// hit those changes.
     pub(super) async fn moment(&self, most: u64) {
         let net = &self.site.net;
         let landings = net.world.landings(self.chance(1..most));

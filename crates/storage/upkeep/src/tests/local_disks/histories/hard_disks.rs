@@ -39,7 +39,7 @@ fn a_mirror_on_a_hard_disk_ends_unmapping_and_zeroes_survive_a_takeover() {
         assert_eq!(world.time(), begun);
         assert_eq!(number_at(&volume, last).await, Ok(7));
 
-        // The longest WRITE SAME. The hard disk must not count as hung beside the fast one.
+        // This is the longest possible WRITE SAME. The hard disk must not count as hung, although the other disk is much faster.
         volume.write_zeroes(0, 128 * MIB, true).await.unwrap();
         assert!((3..10).contains(&(world.time() - begun).as_secs()));
         assert!(is_protected(&server.pool).await, "{}", site.story());

@@ -8,14 +8,14 @@ use super::*;
 use volume_manager::VolumeError;
 use volume_manager::pool::block_checksums;
 
-/// A disk may have been out of reach for so long after a fault has ended.
+/// A disk may stay unreachable for this long after a fault has ended.
 const AFTERMATH: Duration = Duration::from_secs(10);
 
 /// The checksums of a history.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Checksums {
     Off,
-    /// The disks damage nothing, so any verdict is a false one.
+    /// The disks damage nothing, so any report of damage is false.
     On,
     WithSilentFaults,
 }
@@ -33,7 +33,8 @@ impl Checksums {
     }
 }
 
-/// The damage of a history with silent faults. Each kind meets each choice of the other faults. The first two have only rot.
+/// The kind of damage in a history with silent faults. Over the seeds, each kind is combined with each variant of the other
+/// faults. The first two such histories have only bit rot.
 fn damage_of(seed: u64) -> Damage {
     match seed < Checksums::FIRST_SEED + 14 {
         true => Damage::Rot,
@@ -99,7 +100,7 @@ impl Scene for Stage {
             .any(|it| !self.net.recall(it.computer, disk, &block).is_empty())
     }
 
-    /// While another server opens the pool, the records of this one are outdated.
+    /// No silent fault is injected while another server opens the pool, because the records of this server are outdated then.
     fn allows_faults(&self) -> bool {
         self.server
             .borrow()
@@ -134,7 +135,7 @@ pub(super) struct Audit {
 }
 
 impl Audit {
-    /// A copy continues from the audit of its `original`.
+    /// For a copy of a history, the audit continues from `original`.
     pub(super) fn new(
         seed: u64,
         site: &Rc<Site>,
@@ -182,7 +183,8 @@ impl Audit {
         self.stage.last_fault.set(self.stage.net.world.time());
     }
 
-    /// Whether data that a guest has read has damage from the window.
+    /// Whether data that a guest has read has damage that the pool could not have noticed, for example because the volume had no
+    /// checksums then.
     pub(super) fn excuses(&self, volume: &Volume<Lent>, offset_bytes: u64, data: &[u8]) -> bool {
         let is_excused = self
             .auditor
@@ -279,7 +281,7 @@ fn an_unreadable_sector_costs_only_its_block_through_takeovers() {
 }
 
 impl Counts {
-    /// A run with silent faults that has hardly met any proves nothing.
+    /// Asserts that each kind of silent fault has happened. A run with hardly any of them would prove nothing.
     pub(super) fn assert_damage_was_met(&self) {
         for kind in [
             "fault: bit at rest",

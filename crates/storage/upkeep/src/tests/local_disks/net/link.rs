@@ -47,7 +47,7 @@ impl Net {
 
 #[derive(Default)]
 struct Session {
-    /// The run of the lender that has answered last.
+    /// The run number of the lender's daemon at its last answer.
     opening: u64,
     /// The ballot and the token of the last take.
     taken: Option<(Ballot, u64)>,
@@ -57,9 +57,10 @@ struct Session {
 #[derive(Clone)]
 enum Request {
     Read(u64, usize),
-    /// Also says whether the data has checksums.
+    /// The last field says whether the data has checksums.
     Write(u64, Bytes, Written, bool),
-    /// The lender notes the announcement, and answers it through the second field. The write behind it goes on.
+    /// The lender notes the announcement. The second field may have a receipt, through which the lender answers at once, and a
+    /// write that it performs afterwards.
     Announced(Announcement, Option<(Receipt, Box<Request>)>),
     Zero(u64, u64),
     Flush,
@@ -73,7 +74,7 @@ struct Link {
     net: Net,
     computer: Option<Computer>,
     from: char,
-    /// The run of the daemon that has opened it.
+    /// The run number of the daemon that has opened this link.
     run: u64,
     to: char,
     disk: usize,
@@ -83,7 +84,8 @@ struct Link {
 }
 
 impl Link {
-    /// The run of the lender if it answers now; `None` while it is silent.
+    /// Returns the run number of the lender's daemon if it answers now, and `None` while it is silent. Fails if the link is
+    /// disconnected.
     fn look(&self) -> Result<Option<u64>, &'static str> {
         let (mut state, mut session) = (self.net.lock(), self.session.lock());
         let own = state.host(self.from);
@@ -115,7 +117,7 @@ impl Link {
         Ok(silent.is_none().then_some(lender.run))
     }
 
-    /// Carries one message. Returns the run of the lender.
+    /// Simulates the transit of one message. Returns the run number of the lender's daemon.
     async fn cross(&self) -> io::Result<u64> {
         if self.from != self.to {
             let latency = Duration::from_micros(self.net.world.chance(20..400));
@@ -142,7 +144,7 @@ impl Link {
         }
     }
 
-    /// A write that was given up may still be on its way.
+    /// Sometimes lets a write land later, although its server has given it up.
     fn linger(self: &Arc<Self>, request: Request) {
         let is_write = matches!(
             request,
@@ -166,7 +168,7 @@ impl Link {
         });
     }
 
-    /// What the lender does.
+    /// Performs a request as the lender does.
     async fn serve(self: &Arc<Self>, request: Request) -> io::Result<BytesMut> {
         let file = self.net.lock().disks[self.disk].file.clone();
         match request {

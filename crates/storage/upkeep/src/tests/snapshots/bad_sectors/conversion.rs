@@ -37,7 +37,8 @@ async fn until_converted(world: &SimWorld, pool: &TestPool) {
     .await;
 }
 
-/// Starts the pool with nothing but the duplicates of some stores.
+/// Destroys the first copy of the table or map in `stores`, so that only the duplicates are left. Then it starts the pool, and
+/// runs `check`.
 async fn with_only_duplicates(
     world: &SimWorld,
     pool: &TestPool,
@@ -168,7 +169,7 @@ fn duplicates_move_down_when_their_store_shrinks() {
         assert!(case.store().mirror().duplicate().unwrap().offset_bytes > 2 * MIB);
         let recorded = case.store().mirror().duplicate();
         case.delete("old").await.unwrap();
-        // The duplicate moves, and the record cannot follow yet.
+        // Hold the lock, so that the duplicate moves but its new place cannot be recorded yet.
         let turn = case.pool.keeper().lock_snapshots(case.v.uuid()).await;
         let table = case.v.loaded_store().await.unwrap();
         until(&case.world, 60, "the duplicate has moved", || {

@@ -1,4 +1,4 @@
-//! The conversion of the checksums at rest of an earlier version.
+//! The conversion of the "checksums at rest" that an earlier version has stored, one for each MiB.
 
 use pool_config::{StoreKind, StoreRecord, VerifyRecord};
 use volume::regions::MAX_REGIONS;
@@ -96,7 +96,7 @@ fn those_of_a_region_that_was_written_do_not_count() {
         case.v.write(MIB, numbered(2, PAGE)).await.unwrap();
         case.v.flush().await.unwrap();
         case.after_restart(async |case| {
-            // While a server is too old, the pool stays as that server knows it.
+            // While an older server is in the pool, the checksums are not converted.
             case.pool
                 .withhold([volume_manager::pool::Feature::BlockChecksums].into());
             case.v.write(2 * MIB, numbered(2, PAGE)).await.unwrap();
@@ -127,7 +127,7 @@ fn a_mib_that_fails_them_in_every_copy_is_reported_and_stays_readable() {
         case.after_restart(async |case| {
             case.until_converted().await;
             if !damage::is_rot() {
-                // The disks show which block is lost.
+                // The read errors of the disks show which block is lost.
                 assert_eq!(case.state("v").damaged, [page_of("v", None, MIB)]);
                 return assert_eq!(others(&case.v, 3).await, [(MIB, None)]);
             }

@@ -123,7 +123,7 @@ fn a_block_that_no_copy_can_read_after_a_crash_stays_unsettled() {
         case.v.write(0, numbered(1, PAGE)).await.unwrap();
         let places = [0, 1].map(|plex| case.place(&case.v, Area::Public { plex }, LOST));
         case.after_restart(async |case| {
-            // The crash has let a write reach only one copy.
+            // Simulate a write that reached only one copy before the crash.
             case.world
                 .overwrite(places[1].0, places[1].1, &numbered(2, PAGE));
             for (disk, at) in places {

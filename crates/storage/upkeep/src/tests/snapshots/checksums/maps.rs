@@ -21,7 +21,7 @@ fn the_bits_of_a_damaged_page_come_from_its_intact_sectors() {
         let found = bits(&case.v).await;
         match damage::is_rot() {
             true => assert_eq!(found.unwrap(), [0, 2]),
-            // A page is the least that is read from a disk.
+            // A read from a disk covers at least a page, so one unreadable sector costs the whole page.
             false => assert!(matches!(found, Err(BitsError::Damaged(0))), "{found:?}"),
         }
     });

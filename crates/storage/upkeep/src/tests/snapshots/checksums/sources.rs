@@ -5,7 +5,7 @@ use volume_manager::pool::NewClone;
 use volume_manager::pool::{block_checksums, jobs, snapshots};
 
 impl Case {
-    /// Each copy is damaged in another place, and both in a third.
+    /// Damages the first copy at `first`, the second copy at `second`, and all copies at `both`.
     pub(super) fn damage_three(&self, volume: &TestVolume, [first, second, both]: [u64; 3]) {
         self.damage(volume, 0, first);
         self.damage(volume, 1, second);
@@ -24,7 +24,7 @@ impl Case {
     }
 }
 
-/// They lie in one chunk.
+/// The offsets for `damage_three`. They are all in one chunk.
 pub(super) const PLACES: [u64; 3] = [CHUNK + PAGE, CHUNK + 3 * PAGE, LOST];
 pub(super) const LOST: u64 = CHUNK + 5 * PAGE;
 
@@ -67,7 +67,8 @@ fn a_new_copy_gets_each_block_from_a_good_copy_and_a_lost_block_stalls_nothing()
                 case.until_idle().await;
                 case.pass(10).await;
                 assert_eq!(case.state("v").damaged, [page_of("v", None, LOST)], "{job}");
-                // The keeper has repaired the copy that the job has read, but nobody may have read the other one.
+                // The keeper has repaired the copy that the job has read. The other copy may still be damaged, if nothing has
+                // read it.
                 let found = case.verify("v").await;
                 let most_bytes = if job == "add-copy" || job == "replace" || job == "evacuate" {
                     PAGE
@@ -140,7 +141,7 @@ fn a_power_cut_at_any_write_of_a_save_leaves_the_block_damaged_in_the_snapshot()
         spawn(async move {
             loop {
                 world.landings(1).await;
-                // From then on the volume's own region is dirty, and the guest's write is about to heal it.
+                // Stop once the volume's own region is dirty. The guest's write is then about to repair the block.
                 if saved.get() || !v.mirror().dirty().is_empty() {
                     return;
                 }
@@ -188,7 +189,8 @@ fn a_clone_takes_the_good_blocks_and_marks_the_lost_one() {
 #[test]
 fn a_clone_gets_checksums_from_its_source_or_from_the_setting_of_the_pool() {
     use pool_config::ChecksumsDefault::{Mirrored, Off, On};
-    // The pool's setting, whether the source has checksums, the clone's copies, its own wish, and the result.
+    // The columns: the pool's setting, whether the source has checksums, the clone's copies, whether the request asks for
+    // checksums, and whether the clone gets them.
     let rows = [
         (Mirrored, false, 2, None, true),
         (Mirrored, false, 1, None, false),

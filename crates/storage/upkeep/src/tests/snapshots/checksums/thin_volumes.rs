@@ -239,7 +239,7 @@ fn a_conversion_waits_for_a_detached_copy_that_has_a_lost_block() {
 #[test]
 fn a_relocation_keeps_the_checksums_and_the_damage() {
     thin_case(4, &["d0", "d1"], async |case| {
-        // It keeps the old slabs where they are, so the chunks have to move.
+        // Another volume shares the slabs. So they cannot move as a whole, and the chunks have to move.
         let other = case
             .pool
             .volume_create(thin("w", 1, 2, &["d0", "d1"]))

@@ -33,7 +33,7 @@ fn each_case(on: &[&str], checksums: &[bool], test: impl AsyncFn(Case, Damage)) 
 }
 
 impl Case {
-    /// Returns the disk and the bytes of the sector.
+    /// Makes a sector of one copy unreadable. Returns its disk and its range of bytes there.
     fn break_sector(&self, plex: usize, at: u64, damage: Damage) -> (usize, Range<u64>) {
         let (disk, at) = self.place(&self.v, Area::Public { plex }, at);
         self.world.damage(disk, at, damage);

@@ -1,5 +1,4 @@
-//! The end of a history: a block goes bad on all its copies, and a guest overwrites it. That costs no snapshot more than the
-//! block.
+//! The end of a history: a block goes bad on all its copies, and a guest overwrites it. Each snapshot loses at most that block.
 
 use damage::Damage;
 
@@ -9,7 +8,7 @@ const PAGE: u64 = 4096;
 const SECTORS: usize = (PAGE / BLOCK) as usize;
 
 impl History {
-    /// The writers must run, and no copy of the history may crash any more.
+    /// Damages a block and overwrites it. The writers must still be running, and the crash points must have been stopped.
     pub(super) async fn lose_a_block(&self, events: &Arc<EventList>, chunk_bytes: u64) {
         self.is_paused.set(true);
         until(&self.world, 60, "the writes end", || {

@@ -4,8 +4,8 @@ use super::*;
 use volume_manager::pool::NewClone;
 use volume_manager::pool::{jobs, snapshots};
 
-/// Creates a clone, and returns its content. Half of that is overwritten in its source. A thick clone has its job paused. A thin
-/// one shares the chunks of its source.
+/// Creates a clone, and returns its content. Half of the source is overwritten after its snapshot is taken. A thick clone has its
+/// job paused. A thin clone shares the chunks of its source.
 pub(super) async fn create_clone(
     pool: &TestPool,
     wanted: CreateVolume,
@@ -49,7 +49,7 @@ pub(super) async fn create_clone(
         .await
         .unwrap();
     if clone.record().thin.is_none() {
-        // The job would end before the pause is committed.
+        // Hold the filler back, or the job would end before the pause is committed.
         clone.origin().set_creating(true);
         jobs::control(pool, "y", JobControl::Pause).await.unwrap();
         clone.origin().set_creating(false);

@@ -156,7 +156,7 @@ fn a_thin_clone_of_a_thick_snapshot_waits_in_a_full_pool_and_gives_up_no_snapsho
             .await
             .unwrap();
         let clone = case.clone_as(thin("c", 0, 1, &["d0"]), "thick", "s").await;
-        // The filler waits for this, so the pool is full before it begins.
+        // Hold the filler back, so that the pool is full before it begins.
         clone.origin().set_creating(true);
         case.reserve("kept").await.unwrap();
         put(&case.v, 0..4, 2).await;

@@ -4,7 +4,8 @@
 use super::*;
 use volume_manager::pool::snapshots;
 
-/// The numbers in every volume and snapshot. A step has one for each chunk, and [`views`] one for each sector.
+/// The numbers in every volume and snapshot, by name. [`Step::after`] uses one number for each chunk, and [`views`] one for each
+/// sector.
 type View = BTreeMap<String, Vec<u64>>;
 
 /// Commands, and single writes that show whether the command before has kept the shared chunks apart.
@@ -46,7 +47,7 @@ impl Step {
         .unwrap();
     }
 
-    /// What the step does, without the pool.
+    /// The expected view after this step, computed without the pool.
     fn after(self, before: &View) -> View {
         let (mut view, at) = (before.clone(), |volume: &str, name: &str| {
             format!("{volume}@{name}")
@@ -89,7 +90,7 @@ async fn views(world: &SimWorld, pool: &TestPool) -> View {
     view
 }
 
-/// Whether each sector is that of one of these views.
+/// Whether each sector of `found` matches at least one of the views in `of`.
 fn is_mixture(found: &View, of: &[&View]) -> bool {
     let per_chunk = (CHUNK / BLOCK) as usize;
     found.keys().eq(of[0].keys())
@@ -101,7 +102,8 @@ fn is_mixture(found: &View, of: &[&View]) -> bool {
         })
 }
 
-/// The volumes begin with the number 1 in each chunk. `thick` is thick.
+/// Runs `steps`, and checks a power cut after each write. The volumes begin with the number 1 in each chunk. They are thin,
+/// except the one called `thick`.
 fn enumerate(volumes: &[&str], steps: &[Step]) {
     let world = SimWorld::seeded(1);
     let mut expected = vec![View::from_iter(
@@ -155,7 +157,7 @@ fn enumerate(volumes: &[&str], steps: &[Step]) {
                 assert!(is_mixture(&found, &allowed), "during {:?}", steps[done]);
                 early.insert(done);
             }
-            // The keeper erases what the crash has left, and must keep all that is read.
+            // The keeper erases the leftovers of the crash, and must not change any volume or snapshot.
             world.clock().sleep(Duration::from_secs(2)).await;
             assert!(views(&world, &pool).await == found, "after step {done}");
         });

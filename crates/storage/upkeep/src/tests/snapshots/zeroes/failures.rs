@@ -231,7 +231,7 @@ fn after_a_reverted_disk_the_map_counts_only_when_an_operator_says_so() {
 fn after_a_recovery_of_the_configuration_the_map_can_be_accepted() {
     unzeroed(2 * MIB, &["d0", "d1"], async |case| {
         put(&case.v, MIB, 7).await;
-        // What `pool recover` does to the records, after the volume's keys were recovered.
+        // Change the records as `pool recover` does, and as if the volume's keys had then been recovered.
         for volume in case.pool.volumes_and_stores() {
             let distrust = |record: &mut pool_config::VolumeRecord| {
                 record.distrust_stores();
@@ -356,7 +356,7 @@ async fn check_after_crash(world: &SimWorld, acknowledged: Vec<(u64, u64)>) {
             acknowledged.iter().all(|write| found.contains(write)),
             "{found:?}"
         );
-        // A resync would be the first job.
+        // Name the job by its ID, because a resync would be the volume's first job.
         let id = v.record().origin.as_ref().map(|origin| origin.uuid);
         let _ = jobs::control_of(&pool, "v", id, JobControl::Resume).await;
         until(world, 20, "zeroed", || {

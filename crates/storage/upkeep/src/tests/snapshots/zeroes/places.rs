@@ -183,7 +183,7 @@ fn the_new_copy_of_a_map_does_not_queue_behind_other_copies() {
             );
             case.world.clock().sleep(Duration::from_millis(10)).await;
         }
-        // The volume counts as protected only now.
+        // The forecast counts the volume as protected only once its map has two copies. The job of `w` is still running.
         assert_eq!(devices_of(&case.map()).len(), 2);
         assert!(w.record().job.is_some());
     });

@@ -5,7 +5,8 @@ use volume_manager::pool::{snapshots, thin};
 
 const DISKS: [usize; 4] = [0, 1, 2, 3];
 
-/// Runs `story` on a pool that is started in `world`, and then `check` after each possible power cut, with the last mark.
+/// Runs `story` on a pool that is started in `world`. Then it runs `check` after each possible power cut, with the last number
+/// that the story has passed to `SimWorld::mark` before the cut.
 fn after_each_write(
     world: SimWorld,
     story: impl AsyncFn(&SimWorld, &TestPool),
@@ -41,7 +42,8 @@ fn after_each_write(
     assert!(marks.contains(&0) && marks.contains(&9), "{marks:?}");
 }
 
-/// Repeats the command for `a`, unless the volume is served. It must be if the command was answered.
+/// Returns `a`, and first accepts its older data again if it is not served. It must be served if that command was acknowledged
+/// before the power cut.
 async fn accepted_a(pool: &TestPool, mark: u64) -> Arc<Volume<SimDevice>> {
     let a = pool.volume("a").unwrap();
     if get(&a, 0).await.is_ok() {

@@ -88,7 +88,7 @@ fn a_refused_copy_never_turns_checksums_on() {
             let v = create(&pool, is_thin).await;
             let before = v.record();
             assert!(submit(&pool, AddCopy, &[]).await.is_err());
-            // Each commit gives the volume a new record.
+            // A commit would have replaced the `Arc` of the record, so nothing was committed.
             assert!(Arc::ptr_eq(&before, &v.record()));
             let job = submit(&pool, AddCopy, &["d1"]).await.unwrap();
             assert!(job.kind == JobName::AddMirror && v.record().checksums.is_some());

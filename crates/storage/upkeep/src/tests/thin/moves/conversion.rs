@@ -44,7 +44,7 @@ fn guests_notice_neither_conversion_and_zeroes_take_no_space() {
                 .map(|it| it.record().extents().map(|it| it.length_bytes).sum::<u64>())
                 .sum();
             let freed = free_bytes(&pool).await + in_slabs - thick_free;
-            // All but 1 MiB of each copy is free, unless a slab is just being made of it.
+            // All but 1 MiB of each own copy is free. The margin allows for a slab that is just being created in that space.
             assert!(freed >= 11 * MIB * copies as u64, "{freed} of {copies}");
             world.clock().sleep(ms(200)).await;
 

@@ -12,7 +12,8 @@ fn block_of(number: u64) -> u64 {
     number % (FILLED + 1) * (CHUNK / BLOCK) + number / (FILLED + 1)
 }
 
-/// Writes and flushes one block after every few writes of the job, and marks its number.
+/// Starts a guest that writes and flushes one block after every `landings` writes to the disks. It passes the number of each
+/// finished write to `SimWorld::mark`.
 fn guest(world: &SimWorld, volume: Arc<Volume<SimDevice>>, landings: u64) {
     let world = world.clone();
     spawn(async move {
@@ -28,7 +29,8 @@ fn guest(world: &SimWorld, volume: Arc<Volume<SimDevice>>, landings: u64) {
     });
 }
 
-/// Checks all blocks of `v` after the write `mark`, and returns them.
+/// Checks all blocks of `v`, given that the guest's writes up to the number `mark` were flushed. Returns the number in each
+/// block.
 async fn check(volume: &Volume<SimDevice>, mark: u64) -> Vec<u64> {
     let (read, data) = volume
         .read(0, aligned_buffer(((FILLED + 2) * CHUNK) as usize))
@@ -49,8 +51,8 @@ async fn check(volume: &Volume<SimDevice>, mark: u64) -> Vec<u64> {
     found
 }
 
-/// Runs `story` on `v`, and cuts the power after each write. The job then ends by itself, and changes no data. `outcome` checks
-/// the pool, and says whether the job has taken place.
+/// Runs `story` on `v`, and cuts the power after each write. After the restart, the job must end without a command and change no
+/// data. `outcome` checks the pool, and returns whether the job has taken effect.
 fn cut_everywhere(
     volume: CreateVolume,
     disks: &[usize],
@@ -71,7 +73,7 @@ fn cut_everywhere(
         story(&world, &pool).await;
         jobs_end(&world, &pool).await;
     });
-    // Each image runs the rest of the job.
+    // Each crash image runs the rest of the job, which is slow. So only a sample is checked.
     let stride = if disks.len() == 1 { 8 } else { 30 };
     let mut outcomes = BTreeSet::new();
     world.crashes(0, 1, |crash| {

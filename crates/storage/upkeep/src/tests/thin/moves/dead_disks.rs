@@ -51,7 +51,7 @@ fn a_move_restricts_only_a_volume_that_was_restricted() {
             devices::fail(&pool, "d3").await.unwrap();
             settle(&world, &pool).await;
             assert!(!uses(&pool, "free", "d3").await);
-            // If they are thin, the first shares its slabs, and the second then has them for itself.
+            // If the volumes are thin, `a` still shares its slabs with `b` when it moves. Afterwards `b` is their only user.
             for name in ["a", "b"] {
                 assert!(uses(&pool, name, "d3").await, "{name}");
                 moves::restrict(&pool, name, &[]).await.unwrap();

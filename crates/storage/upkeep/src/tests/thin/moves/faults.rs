@@ -84,8 +84,8 @@ fn a_stuck_atomic_write_has_the_same_outcome_before_and_after_the_switch() {
             world.run(async {
                 let (pool, v) = apart(&world, is_thin, 8).await;
                 begin(&world, &pool, 2 * CHUNK).await;
-                // The write goes to a hole, which the copier would skip. A thick volume finishes it later. A thin one only erases
-                // its intent, so its data has to land.
+                // The write goes to a hole, which the copier would skip. A thick volume finishes a stuck atomic write later. A
+                // thin volume only erases the write's intent, so there the data must reach the disk.
                 let at = 40 * CHUNK;
                 if !is_thin {
                     world.inject(OWN, on_extent(Effect::Error, first_extent(&v, 0)));
@@ -179,7 +179,7 @@ fn a_conversion_to_thin_continues_when_its_slab_is_given_up() {
         let after = world.run(async {
             let (pool, _) = apart(&world, false, 24).await;
             begin(&world, &pool, 8 * CHUNK).await;
-            // What is copied so far is flushed.
+            // The pause makes the job flush the data that it has copied so far.
             jobs::control(&pool, "v", JobControl::Pause).await.unwrap();
             world.clock().sleep(ms(500)).await;
             jobs::control(&pool, "v", JobControl::Resume).await.unwrap();
@@ -270,7 +270,7 @@ fn no_write_is_lost_while_the_outcome_of_the_switch_is_unknown() {
             }
             world.clock().sleep(ms(10_000)).await;
             let is_unsettled = pool.lock().await.store().is_unsettled();
-            // The job would be stalled if the commit were that of anything else.
+            // The job is not stalled, which shows that the unsettled commit is that of the switch.
             let job = job_of(&pool, "v").await.unwrap();
             assert!(
                 is_unsettled && !matches!(job.state, JobState::Stalled { .. }),

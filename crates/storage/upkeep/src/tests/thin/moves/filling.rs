@@ -176,7 +176,7 @@ fn what_guests_write_to_a_clone_does_not_hide_that_its_rest_has_no_room() {
         scattered(&pool, 160, &["d0"]).await;
         clone_on_d1(&pool, "clone").await.unwrap();
         let clone = pool.volume("clone").unwrap();
-        // The filler waits for this, so it copies nothing before the pause.
+        // Hold the filler back, so that it copies nothing before the pause.
         clone.origin().set_creating(true);
         jobs::control(&pool, "clone", JobControl::Pause)
             .await

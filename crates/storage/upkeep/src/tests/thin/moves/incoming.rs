@@ -11,7 +11,8 @@ use volume_manager::pool::{snapshots, thin, transfers};
 const BASE: Uuid = Uuid::from_u128(1);
 const POINT: Uuid = Uuid::from_u128(2);
 
-/// A thin replica at which [`POINT`] arrives. If it has a point, that has the number 5 in four chunks.
+/// Creates a thin replica that is receiving the recovery point [`POINT`]. If `basis` is an earlier point, that point has the
+/// number 5 in four chunks.
 async fn replica(pool: &TestPool, name: &str, basis: Basis) -> Arc<Volume<SimDevice>> {
     let volume = pool.volume_create(thin(name, 64, 1, &[])).await.unwrap();
     if basis != Basis::Zeroes {
@@ -82,7 +83,7 @@ fn a_point_is_admitted_only_if_all_its_volumes_fit() {
         admit(&pool, &[&b], true).await.unwrap();
         let refused = admit(&pool, &[&a], true).await.unwrap_err().to_string();
         assert!(refused.contains("the jobs of b get"), "{refused}");
-        // What has arrived before an interruption needs no room again.
+        // Data that has arrived before an interruption needs no room again.
         pool.volume_delete("filler").await.unwrap();
         receive(&b, 11 * MIB / CHUNK).await.unwrap();
         leave_free(&pool, "d0", 6).await;

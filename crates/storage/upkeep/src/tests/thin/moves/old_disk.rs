@@ -45,7 +45,7 @@ async fn volumes(world: &SimWorld, shares_slabs: bool) -> TestPool {
     pool
 }
 
-/// Waits until d1 has complete copies of so many slabs.
+/// Waits until d1 has complete copies of `count` slabs.
 async fn copied(world: &SimWorld, pool: &TestPool, count: usize) {
     let d1 = devices::get(pool, "d1").await.unwrap().uuid;
     let is_copied = |slab: &&Arc<Volume<SimDevice>>| {
@@ -231,7 +231,7 @@ fn a_full_old_disk_stops_neither_the_move_nor_its_guests() {
                 let pool = volumes(&world, shares_slabs).await;
                 leave_free(&pool, "d0", 4).await;
                 if way == "evacuate" || way == "replace" {
-                    // The filler needs room too.
+                    // The volume `filler` has to leave d0 too, and needs room.
                     world.add(256 * MIB, 512);
                     add(&pool, &world, 3).await;
                     match way {

@@ -309,7 +309,7 @@ fn a_clone_has_the_job_of_its_family_from_the_start() {
             matches!(refused, Err(PoolError::Job(JobError::Busy { .. }))),
             "{refused:?}"
         );
-        // The job, and that it was resumed, outlive the volume that was named.
+        // The job survives the deletion of the volume that the command named, and stays resumed.
         pool.volume_delete("clone").await.unwrap();
         jobs::control(&pool, "late", JobControl::Resume)
             .await

@@ -6,7 +6,7 @@ use super::relocation::{check_family, family};
 use super::*;
 use volume_manager::pool::{block_checksums, devices, jobs, moves, thin};
 
-/// Creates a thick volume that leaves about so much of a device free.
+/// Creates the thick volume `filler`, which leaves about `mib` MiB of a device free.
 pub(super) async fn leave_free(pool: &TestPool, device: &str, mib: u64) {
     let size_mib = devices::get(pool, device).await.unwrap().free_bytes / MIB - mib;
     pool.volume_create(request("filler", size_mib, 1, &[device]))
@@ -255,7 +255,7 @@ fn a_job_gives_its_room_to_the_guests_of_other_volumes_if_they_can_use_it() {
                 true => request("other", 10, 1, &["d0"]),
                 false => thin("other", 10, 1, &["d1"]),
             };
-            // Another chunk size keeps it out of the group of `v`.
+            // A different chunk size keeps `other` out of the slab group of `v`.
             let chunk_bytes = (!is_conversion).then_some(256 << 10);
             let other = pool
                 .volume_create(CreateVolume {

@@ -9,7 +9,7 @@ async fn mirrored(world: &SimWorld, on: &[&str]) -> (TestPool, Arc<Volume<SimDev
     let (pool, _) = thin_pool(world, &[64, 64]).await;
     for disk in 0..2 {
         poison(world, &pool, disk, 666 + disk as u64).await;
-        // Free slots keep their poison on a disk that cannot deallocate.
+        // A disk that cannot deallocate keeps the old data from `poison` in its free slots.
         world.hard_disk(disk, 400 * MIB);
     }
     let v = pool.volume_create(thin("v", 8, 2, on)).await.unwrap();
@@ -113,7 +113,7 @@ fn slabs_leave_a_device_that_is_evacuated_replaced_or_lost() {
                 "{way}"
             );
             if way == "repair" {
-                // A repair leaves the keys, for which there is no other device.
+                // A repair leaves the keys on d0, because no other device can take them.
                 jobs::evacuate(&pool, "d0", None).await.unwrap();
                 jobs_end(&world, &pool).await;
             }
@@ -199,7 +199,8 @@ fn a_verification_compares_tables_and_used_slots_and_skips_free_ones() {
     });
 }
 
-/// The first slab has room for one piece of the job. What is left then is too little for the next, and too much to count as low.
+/// The first slab has room for one piece of the job. The slots that remain are too few for the next piece, but too many for the
+/// keeper of slabs to add a slab.
 #[test]
 fn a_clone_that_is_filled_gets_a_slab_while_its_own_has_a_few_slots_left() {
     let world = SimWorld::seeded(5830);
