@@ -29,8 +29,10 @@ pub(super) fn is_ready<D: BlockDevice>(
     })
 }
 
-/// Attaches the detached plexes of a volume that are ready. It erases their intents and writes their logs with the current
-/// stale regions, and only then commits them as `attached`. The copier does the rest.
+/// Attaches the detached plexes of a volume whose devices are ready.
+///
+/// It erases the intents of atomic writes on those plexes, and writes their region logs with the current stale regions. Only then
+/// does it commit the plexes as `attached`. The copier resynchronizes their data afterwards.
 pub(super) async fn attach_ready<D: BlockDevice>(pool: &Pool<D>, volume: &Arc<Volume<D>>) {
     let announced = pool.keeper().announce_change(pool.clock().now());
     let plexes = pool.change_plexes(volume).await;
@@ -58,7 +60,7 @@ pub(super) async fn attach_ready<D: BlockDevice>(pool: &Pool<D>, volume: &Arc<Vo
     };
     let mut next = VolumeRecord::clone(&record);
     attach(&mut next);
-    // The volume already knows their stale regions, so none are added.
+    // The volume already tracks the stale regions of these plexes, so no further regions are marked stale.
     let stale: Vec<_> = coming
         .iter()
         .map(|plex| (*plex, Regions::new(region_count(&record), false)))
@@ -70,7 +72,7 @@ pub(super) async fn attach_ready<D: BlockDevice>(pool: &Pool<D>, volume: &Arc<Vo
         .map_err(|error| error.to_string());
     drop(announced);
     if done.is_ok() {
-        // No earlier operation is left, so all reports about these plexes are obsolete.
+        // No operation from before the detach is still in flight, so all failure reports about these plexes are obsolete.
         keeper::note_reports(pool, pool.clock().now());
         pool.keeper()
             .volume(volume.uuid())
@@ -99,7 +101,8 @@ pub(super) async fn attach_ready<D: BlockDevice>(pool: &Pool<D>, volume: &Arc<Vo
     }
     known.copying.retry_pass();
     if done.is_ok() && record.job.as_ref().is_some_and(|job| job.repair) {
-        // One pass copies each region once. The next pass begins with what the old copy missed, which is far less.
+        // A pass of the copier copies each region only once. Stop this pass, so that the next one begins with the writes that the
+        // returning copy has missed. That is far less work than finishing the repair's new copy.
         known.copying.stop_pass();
     }
     drop(known);

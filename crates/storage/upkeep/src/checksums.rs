@@ -1,6 +1,7 @@
-//! The job that computes missing checksums. It is a verification of the ranges that lack them.
+//! The job that computes missing checksums. It works by verifying the ranges that lack them.
 //!
-//! It stores no position, because the checksums show what is left. The job of a thin volume waits for those of its slabs.
+//! It stores no position, because the stored checksums show which ranges are left. The job of a thin volume only waits for the
+//! jobs of the volume's slabs.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -21,15 +22,15 @@ use volume_manager::pool::integrity::{self, RETRY, copies_error, length_of};
 use volume_manager::pool::thin;
 use volume_manager::{Pool, PoolError};
 
-/// How often a job looks whether what it waits for has come.
+/// How often a waiting job checks whether it can continue, and whether it is still wanted.
 const POLL: Duration = Duration::from_secs(1);
-/// How much unused space is marked before other tasks get the thread.
+/// How many bytes are marked as unused before the job yields to other tasks.
 const UNUSED_STEP_BYTES: u64 = 256 << 20;
 
-/// What the job waits for. `None` if it has done its part.
+/// A description of what the job waits for, for its status. `None` if the job has nothing to wait for.
 type Waits = Option<&'static str>;
 
-/// The numbers that change whenever the checksums of a record are dropped.
+/// The attachment numbers of a volume's checksum areas. An area gets a new number whenever its checksums are discarded.
 fn attachments(record: &VolumeRecord) -> BTreeSet<u64> {
     record
         .plexes
@@ -46,13 +47,13 @@ struct Computation<'a, D> {
     clock: &'a Clock,
 }
 
-/// What a job remembers while it waits.
+/// The state that the job keeps from one attempt to the next.
 #[derive(Default)]
 struct Progress {
     attachments: BTreeSet<u64>,
-    /// Where the ranges begin that were compared while the volume was being filled.
+    /// The start offsets of the ranges that were compared while the volume was being filled. They are not compared again.
     compared: BTreeSet<u64>,
-    /// The ranges that fail the checksums at rest in every copy.
+    /// The ranges in which every copy fails the "checksums at rest", which an earlier version has stored.
     failing: Vec<Range<u64>>,
 }
 
@@ -116,7 +117,7 @@ impl<D: BlockDevice> Computation<'_, D> {
             && self.volume.record().checksums.is_some()
     }
 
-    /// Ends a wait early, because a paused job would wait for ever.
+    /// Awaits `waiting`, but returns `None` as soon as the job is no longer wanted. A paused job would otherwise wait for ever.
     async fn unless_unwanted<T>(&self, waiting: impl Future<Output = Option<T>>) -> Option<T> {
         let unwanted = async {
             while self.is_wanted() {
@@ -135,7 +136,7 @@ impl<D: BlockDevice> Computation<'_, D> {
         }
         progress.attachments.clone_from(&before);
         let waits = match record.thin {
-            // Its own copies have areas for checksums, and have data too.
+            // A thin volume's own copies have checksum areas only during a conversion, when they hold data too.
             Some(_) if !before.is_empty() => Some("its conversion"),
             Some(_) => self.wait_for_slabs(&record),
             None if before.is_empty() => None,
@@ -181,7 +182,8 @@ impl<D: BlockDevice> Computation<'_, D> {
         is_waiting.then_some("the checksums of its slabs")
     }
 
-    /// What nobody reads before it is written. `None` while that is not known.
+    /// The ranges that are never read before they are written, and so need no checksums. `None` while the table or map that lists
+    /// them is not loaded.
     fn unused(&self) -> Option<Vec<Range<u64>>> {
         let (pool, record) = (self.pool, self.volume.record());
         let from = |start: u64| Vec::from_iter(Some(start..record.plex_bytes()));
@@ -208,7 +210,8 @@ impl<D: BlockDevice> Computation<'_, D> {
         if volume.mirror().stays_dirty() {
             return Ok(Some("the conversion of its earlier checksums"));
         }
-        // From now on each write gives its blocks a checksum. So what is unused afterwards has no data that lacks one.
+        // After this call, each write gives its blocks a checksum. So a range that is found unused afterwards cannot get data
+        // without a checksum.
         volume.mirror().store_checksums().await.map_err(&failed)?;
         let Some(unused) = self.unused() else {
             return Ok(Some("its table"));
@@ -260,7 +263,8 @@ impl<D: BlockDevice> Computation<'_, D> {
             }
         }
         volume.mirror().store_checksums().await.map_err(&failed)?;
-        // Copies that differ without a majority stay as they are. But a loss behind the position needs another job.
+        // Blocks whose copies differ without a majority stay without checksums. Note their size, so that they do not start the
+        // job again. If checksums were lost during this run, they may lie before its position, and another job must run.
         if integrity::counters(self.pool).lost_bytes == lost_before {
             let left_bytes = volume
                 .mirror()
@@ -271,7 +275,7 @@ impl<D: BlockDevice> Computation<'_, D> {
         Ok(waits)
     }
 
-    /// Returns false if it was stopped.
+    /// Compares the copies of `part`, which gives its blocks their checksums. Returns false if the comparison was stopped.
     async fn compare(
         &self,
         region: u32,
@@ -306,7 +310,8 @@ impl<D: BlockDevice> Computation<'_, D> {
             if compared.stopped || compared.corrupt.is_empty() || at_rest.is_empty() {
                 return Ok(!compared.stopped);
             }
-            // They cover a whole MiB and never made a read fail, so the data stays readable.
+            // A checksum at rest covers a whole MiB, and a mismatch never made a read fail. So the data stays readable: report
+            // the ranges, and compare again without those checksums.
             integrity::note_lost(self.pool, volume, length_of(&compared.corrupt));
             compared
                 .corrupt

@@ -1,4 +1,4 @@
-//! What conversions, relocations and the emptying of slabs share: their steps, their stalls, and the slots left to guests.
+//! Helpers for the jobs that move chunks: conversions, relocations and the emptying of slabs.
 
 use block::BlockDevice;
 use futures_lite::future::or;
@@ -10,10 +10,11 @@ use volume_manager::pool::moves::RETRY;
 use volume_manager::pool::{MoveError, thin};
 use volume_manager::{Pool, PoolError};
 
-/// The most slots of a group that a job leaves to guests.
+/// The upper limit of [`spare_slots`].
 const SPARE_SLOTS: u64 = 512;
 
-/// Shows why a job cannot continue, and waits until it should try again. A cancellation ends the wait, unless it came before.
+/// Marks a job as stalled with `reason`, and waits until it should try again. A cancellation during the wait ends the wait. An
+/// earlier cancellation does not.
 pub(super) async fn stall<D: BlockDevice>(pool: &Pool<D>, job: &Job, reason: String) {
     job.stall(reason);
     let is_stopped = job.check().is_err();
@@ -26,7 +27,7 @@ pub(super) async fn stall<D: BlockDevice>(pool: &Pool<D>, job: &Job, reason: Str
     or(stopped, pool.clock().sleep(RETRY)).await;
 }
 
-/// The slots of a group that a job does not take, so that guests can continue for a while in a full pool.
+/// How many free slots of a group a job leaves to guests, so that they can still write for a while in a full pool.
 pub(super) fn spare_slots<D: BlockDevice>(pool: &Pool<D>, group: Uuid) -> u64 {
     let slabs = thin::slabs(pool);
     let slots = slabs
@@ -36,7 +37,7 @@ pub(super) fn spare_slots<D: BlockDevice>(pool: &Pool<D>, group: Uuid) -> u64 {
     SPARE_SLOTS.min(slots.sum::<u64>() / 32)
 }
 
-/// Moves up to `bytes` of the chunks of a family, from the chunk `from` on.
+/// Moves up to `bytes` of the chunks that `chunks` selects, starting at the chunk with the number `from`.
 pub(super) async fn move_chunks<D: BlockDevice>(
     pool: &Pool<D>,
     job: &Job,
@@ -79,7 +80,7 @@ pub(super) async fn move_chunks<D: BlockDevice>(
     Ok(moved)
 }
 
-/// An error as the reason of a stall.
+/// The text that a stalled job shows for an error.
 pub(super) fn reason_of(error: &PoolError) -> String {
     match error {
         PoolError::NoSpace { .. } => {
@@ -89,19 +90,20 @@ pub(super) fn reason_of(error: &PoolError) -> String {
     }
 }
 
-/// Chunks of the family of a branch, and the group that they go to.
+/// Selects the chunks to move within the family of `branch`, and names the group of slabs that they move to.
 #[derive(Clone, Copy)]
 pub(super) struct Chunks {
     pub(super) branch: u32,
     pub(super) what: Move,
     pub(super) group: Uuid,
-    /// The last free slots of the group are left to guests.
+    /// Whether the move leaves the [`spare_slots`] of the group to guests.
     pub(super) leaves_spare: bool,
     /// See [`Keep::copies`].
     pub(super) copies: usize,
 }
 
-/// How many bytes of chunks a job moves in one step. A step ends with flushes, so it is larger than a piece of other jobs.
+/// How many bytes of chunks a job moves in one step. Each step ends with flushes, so a job without a rate limit moves more at a
+/// time than other jobs copy.
 pub(super) fn step_bytes(job: &Job, chunk_bytes: u64) -> u64 {
     let pieces = if job.settings().rate.is_some() { 1 } else { 4 };
     (pieces * job.chunk_bytes()).max(chunk_bytes)

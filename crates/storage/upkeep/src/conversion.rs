@@ -1,4 +1,7 @@
-//! Makes a volume thin or thick. Guests use the old side until one commit switches to the new one.
+//! Makes a volume thin or thick.
+//!
+//! A thick volume has its data in its *own copies*, and a thin one in a branch. The *old side* is where the data is now, and the
+//! *new side* is where it is copied to. Guests use the old side until one commit switches to the new one.
 //!
 //! | step | to thin | to thick |
 //! | --- | --- | --- |
@@ -10,7 +13,7 @@
 //! If the volume also moves, its slabs are made on the new devices. Step 4 then turns the job into a relocation, which moves the
 //! own copies and the keys.
 //!
-//! A crash in step 2 leaves the old side complete, and the step begins again. A cancellation gives the new side up.
+//! A crash in step 2 leaves the old side complete, and the step begins again. A cancellation discards the new side.
 
 mod copier;
 
@@ -34,9 +37,10 @@ use volume_manager::{Pool, PoolError};
 use crate::chunks::{self, reason_of};
 use copier::{Copier, IN_FLIGHT_BYTES, Incarnations, Target};
 
-/// The unit in which zeroes are looked for when a volume becomes thick.
+/// When a volume becomes thick, its data is checked for zeroes in units of this size.
 const THICK_CHUNK_BYTES: u64 = 64 << 10;
-/// How often a job without room tries to continue all the same. Guests may have trimmed what it could not store.
+/// How often a job that lacks room tries again although no slot has become free. Guests may have trimmed the data that it could
+/// not store.
 const FULL_RETRY: Duration = Duration::from_secs(300);
 
 fn step_of(record: &VolumeRecord, job: Uuid) -> Option<ConversionStep> {
@@ -57,8 +61,8 @@ pub(super) async fn run<D: BlockDevice>(pool: &Pool<D>, mut volume: Arc<Volume<D
     };
     let _listed = job.leave_on_drop();
     convert_while_open(pool, &volume, &job).await;
-    // The keeper starts the job again for a volume that was reopened. But a cancellation is only in memory, and would be
-    // lost.
+    // If the volume was closed and reopened, the keeper starts the job again. A cancellation is only in memory, and would be lost
+    // then. So carry it out here, on the reopened volume.
     while job.check() == Err(Stopped::Cancelled) && !pool.keeper().is_closing() {
         let now = pool.volume_with(volume.uuid());
         let Some(now) = now.filter(|it| step_of(&it.record(), id).is_some()) else {
@@ -92,13 +96,13 @@ async fn convert_while_open<D: BlockDevice>(pool: &Pool<D>, volume: &Arc<Volume<
             }
         }
     }
-    // The next conversion may have begun while this one was stalled.
+    // Stop tracking the guests' writes, unless another conversion has begun while this one was stalled.
     if copier.is_some() && volume.record().thin_job().is_none_or(|it| it.uuid == id) {
         volume.changes().end();
     }
 }
 
-/// One step of the copying, or the switch.
+/// Takes one step: it starts the copier, copies a batch, or switches to the new side.
 async fn copy<'c, D: BlockDevice>(
     pool: &Pool<D>,
     volume: &'c Arc<Volume<D>>,
@@ -106,9 +110,9 @@ async fn copy<'c, D: BlockDevice>(
     copier: &mut Option<Copier<'c, D>>,
 ) -> Result<(), PoolError> {
     let Some(copier) = copier else {
-        // An earlier task may have left a switch in doubt.
+        // An earlier task may have left the commit of a switch with an unknown outcome. Resolve that first.
         drop(pool.settled().await?);
-        // One may have begun just before the job was committed. No other begins now.
+        // A SANITIZE may have begun just before the job was committed. No further SANITIZE can begin now.
         check_not_sanitizing(volume).await?;
         block_checksums::start(volume).await?;
         let chunk_bytes = volume
@@ -145,7 +149,7 @@ async fn copy<'c, D: BlockDevice>(
         has_room: &|bytes| branch.free_slots() >= spare_slots + bytes.div_ceil(chunk_bytes),
     };
     let now = pool.clock().now();
-    // Without more room, the step would read its data again in vain.
+    // The last step lacked room, and no slot has become free since. Get room first, or this step would read its data in vain.
     if copier
         .lacked_room
         .is_some_and(|(slots, at)| branch.free_slots() <= slots && now < at + FULL_RETRY)
@@ -156,7 +160,7 @@ async fn copy<'c, D: BlockDevice>(
     match advance(pool, volume, job, copier, &target).await {
         Err(PoolError::Device(VolumeError::NoSlot { .. })) => {
             volume.changes().throttle(false);
-            // The keeper may have listed a slab meanwhile, and a second one would be wasted.
+            // The keeper of slabs may have given the branch another slab meanwhile. A second new slab would be wasted.
             match (target.has_room)(IN_FLIGHT_BYTES) {
                 true => Ok(()),
                 false => {
@@ -182,12 +186,12 @@ async fn advance<D: BlockDevice>(
         follow_devices(pool, volume, copier);
         return Ok(copied?);
     }
-    // Guests are not held for a switch that would be refused.
+    // Check this first, so that the guests' writes are not held for a switch that would be refused.
     moves::check_copies(pool, volume)?;
     let switched = async {
         let copied = boxed(copier.finish(target)).await;
         let inner = pool.settled().await;
-        // No device returns under the pool's lock.
+        // No device can come back online while the pool's lock is held, so this check stays valid until the switch.
         follow_devices(pool, volume, copier);
         copied?;
         moves::switch(pool, inner?, volume, job).await
@@ -195,7 +199,7 @@ async fn advance<D: BlockDevice>(
     .await;
     volume.changes().release();
     if !switched? {
-        // The guests have waited in vain, and get a rest.
+        // The guests' writes were held, but the switch did not happen. Let them run unthrottled before the next attempt.
         volume.changes().throttle(false);
         pool.clock().sleep(RETRY).await;
     }
@@ -210,7 +214,8 @@ fn incarnations<D: BlockDevice>(pool: &Pool<D>) -> Incarnations {
         .collect()
 }
 
-/// See [`Copier::follow_devices`]. If a mirror loses writes, its volume is reopened, and the job begins again.
+/// Calls [`Copier::follow_devices`]. Only a source with one copy needs handling here: if a mirror loses writes, its volume is
+/// reopened, and the job begins again.
 fn follow_devices<D: BlockDevice>(
     pool: &Pool<D>,
     volume: &Arc<Volume<D>>,
@@ -236,7 +241,7 @@ async fn give_up<D: BlockDevice>(
     let plexes = pool.change_plexes(volume).await;
     plexes
         .commit(|record| {
-            // The step may be a later one, if an earlier commit had an unknown outcome.
+            // The record may already be past the switch, if an earlier commit had an unknown outcome.
             record.resume.conversion = record.resume.conversion.and_then(|it| match it.step {
                 ConversionStep::ToThin(_) => None,
                 ConversionStep::ToThick => Some(ConversionRecord {
@@ -257,7 +262,8 @@ async fn give_up<D: BlockDevice>(
     Ok(())
 }
 
-/// Gives the space of a thin volume's own copies back, and ends the job unless they have to move.
+/// Shrinks the own copies of a thin volume, which frees their space. Then it ends the job, or turns it into a relocation if the
+/// volume also has to move.
 async fn shrink<D: BlockDevice>(
     pool: &Pool<D>,
     volume: &Arc<Volume<D>>,
@@ -276,7 +282,7 @@ async fn shrink<D: BlockDevice>(
         pool.clock().sleep(RETRY).await;
         return Ok(());
     }
-    // The part that stays must not keep data that a guest erases later.
+    // Erase the part of the own copies that remains. Otherwise it would still hold data after a guest has erased that data.
     let columns = record
         .plexes
         .iter()

@@ -1,7 +1,9 @@
-//! The copier: it resynchronizes the copies of a volume, and fills the new copies of its job.
+//! The copier: it resynchronizes the copies of a volume, and fills the new copies that a job adds.
 //!
-//! The engine knows these as two jobs. One task does both, one after the other, because a region must not be copied twice at the
-//! same time.
+//! The job engine lists these as two jobs. One task does both, one after the other, because a region must not be copied twice at
+//! the same time.
+//!
+//! To *settle* a region is to make its copies and checksums agree again after a crash. A *pass* is one run of the task.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -27,17 +29,17 @@ use volume_manager::pool::{integrity, moves, thin};
 
 /// The most regions of one volume that are copied at the same time.
 const TOGETHER: usize = 8;
-/// Fewer regions are copied together if they have more than this to copy. Each has several chunks in flight, and a hard disk is
-/// faster with few streams.
+/// More than two regions are copied at the same time only if together they have at most this many bytes to copy. Each region has
+/// several chunks in flight, and a hard disk is faster with few streams.
 const TOGETHER_BYTES: u64 = 16 << 20;
-/// How many copied regions one flush makes valid, and how long they wait for it at most.
+/// Copied regions become valid with a flush. It starts when this many regions wait for it, or after `FINISH_AFTER`.
 const FINISH_REGIONS: usize = 512;
 const FINISH_AFTER: Duration = Duration::from_secs(1);
 
-/// How many volumes settle their checksums ahead of the queue of jobs at the same time.
+/// How many volumes may settle their checksums at the same time without waiting in the queue of jobs.
 const SETTLING_AT_ONCE: usize = 4;
 
-/// A turn for each volume that settles its checksums ahead of the queue of jobs.
+/// The semaphore that enforces [`SETTLING_AT_ONCE`].
 pub(crate) struct SettlingTurns(async_lock::Semaphore);
 
 impl Default for SettlingTurns {
@@ -46,13 +48,13 @@ impl Default for SettlingTurns {
     }
 }
 
-/// What has to be copied in a volume.
+/// The regions of a volume that have to be settled or copied.
 pub(super) struct Work {
     /// The plexes may differ here, in writes that were not acknowledged.
     unsettled: Regions,
-    /// Stale in plexes that no job fills.
+    /// The regions that are stale in an existing plex, because it has missed writes.
     resync: Regions,
-    /// Stale in plexes that a job fills.
+    /// The regions that are stale in a new plex, which a job is filling.
     fresh: Regions,
 }
 
@@ -95,7 +97,7 @@ impl Work {
         !self.unsettled.is_empty()
     }
 
-    /// What the resync may do now. A pause does not hold back the unsettled regions.
+    /// The regions that the resync may work on now. Unsettled regions are included even while the resync is paused.
     fn urgent(&self, resync_paused: bool) -> Regions {
         let mut regions = self.unsettled.clone();
         if !resync_paused {
@@ -113,16 +115,16 @@ enum Step {
 
 /// How a step ended.
 enum Ended {
-    /// These copied regions were made valid, or not.
+    /// The result of the flush that makes these copied regions valid.
     Finished(Vec<u32>, Result<(), SyncError>),
     Copied(u32),
-    /// It is settled, except for these bytes, which no copy can read.
+    /// The region is settled, except for these bytes, which no copy can read.
     Settled(u32, Vec<Range<u64>>),
     /// The pass was stopped, or the volume has grown and has other regions now.
     Stopped(u32),
     /// These bytes have no valid copy.
     Lost(u32, Vec<Range<u64>>),
-    /// It is copied, except for these bytes, which no valid copy can read.
+    /// The region is copied, except for these bytes, which no valid copy can read.
     Unreadable(u32, Vec<Range<u64>>),
     Failed(u32, SyncError),
 }
@@ -133,7 +135,7 @@ struct Copier<'a, D> {
     turns: &'a SettlingTurns,
     volume: &'a Arc<Volume<D>>,
     pass: &'a Pass,
-    /// The regions that were copied or given up. What is stale again waits for the next pass.
+    /// The regions that this pass has copied or given up. A region that becomes stale again waits for the next pass.
     tried: BTreeSet<u32>,
     settled: BTreeSet<u32>,
     lost: Vec<Range<u64>>,
@@ -166,8 +168,8 @@ impl<D: BlockDevice> Copier<'_, D> {
         steps.take(count).collect()
     }
 
-    /// Settles the regions whose checksums a crash has left in doubt, if the resync has to queue. Damage there is not noticed
-    /// until then, and the jobs ahead of it may take hours.
+    /// Settles the regions whose checksums a crash has left in doubt, if the resync has to wait in the queue of jobs. Damage in
+    /// those regions is not noticed until they are settled, and the jobs ahead in the queue may take hours.
     async fn settle_ahead_of_queue(&mut self, job: &Job) {
         let (turns, volume, pass) = (self.turns, self.volume, self.pass);
         let regions = volume.mirror().in_doubt();
@@ -197,7 +199,7 @@ impl<D: BlockDevice> Copier<'_, D> {
         }
     }
 
-    /// Does all that `job` can do now.
+    /// Settles and copies the regions of `job`, until none is left or the pass is stopped.
     async fn run(&mut self, job: &Job) {
         let (volume, pass, clock) = (self.volume, self.pass, self.pool.clock());
         let is_unqueued = job.kind() == JobName::Resync && job.settings().paused;
@@ -257,7 +259,7 @@ impl<D: BlockDevice> Copier<'_, D> {
         }
     }
 
-    /// Ends the stall of an earlier pass, unless this one has found data without a valid copy too.
+    /// Clears the stall that an earlier pass has reported, unless this pass has also found data without a valid, readable copy.
     fn note_progress(&self) {
         let (keeper, volume) = (self.pool.keeper(), self.volume.uuid());
         let is_stalled = keeper.volume(volume).copying.stall().is_some();
@@ -267,7 +269,7 @@ impl<D: BlockDevice> Copier<'_, D> {
         }
     }
 
-    /// Returns the region whose step has ended.
+    /// Records the result of a step, and returns its region. Returns `None` for a flush.
     fn note(&mut self, ended: Ended, copied: &mut Vec<u32>) -> Option<u32> {
         let given_up = match ended {
             Ended::Finished(regions, result) => {
@@ -339,14 +341,16 @@ impl<D: BlockDevice> Copier<'_, D> {
         end_resync_if_done(pool, volume, &work);
     }
 
-    /// Notes whether the next pass must wait, and why. `was_listed` is the damage that was known when this pass began.
+    /// Ends the pass, and records whether the job is stalled, and why. `was_listed` is the damage that was known when this pass
+    /// began.
     fn end(self, was_listed: &block::Ranges) {
         let (keeper, now) = (self.pool.keeper(), self.pool.clock().now());
         let record = self.volume.record();
         let (job_paused, resync_paused) = paused(self.pool, &record);
         let is_open = Work::of(self.volume, &record).is_open(job_paused, resync_paused);
         let unreadable = merged(self.unreadable);
-        // The keeper now records the blocks that this pass has listed as damaged, and the next pass goes on without them.
+        // Unreadable blocks that this pass has newly listed as damaged do not stall the job. The keeper records them next, and
+        // the following pass skips them.
         let listed = block::Ranges::from_iter(integrity::damaged_in(self.pool, self.volume));
         let awaits_record = unreadable.iter().all(|it| listed.covers(it))
             && !unreadable.iter().all(|it| was_listed.covers(it));
@@ -401,7 +405,7 @@ pub(crate) async fn copy<D: BlockDevice>(
     copier.end(&was_listed);
 }
 
-/// Whether an operator paused the job, and the resync.
+/// Whether the volume's job is paused or held, and whether its resync is paused.
 pub(super) fn paused<D: BlockDevice>(pool: &Pool<D>, record: &VolumeRecord) -> (bool, bool) {
     let job = record
         .job
@@ -437,7 +441,7 @@ fn end_resync_if_done<D: BlockDevice>(pool: &Pool<D>, volume: &Volume<D>, work: 
     }
 }
 
-/// Makes the engine agree with the volume's record and region log.
+/// Updates a volume's copy jobs in the job engine to match the volume's record and region log.
 pub(super) fn follow_copy_jobs<D: BlockDevice>(
     pool: &Pool<D>,
     devices: &BTreeMap<Uuid, DeviceRecord>,
@@ -544,7 +548,7 @@ async fn step_of<D: BlockDevice>(volume: &Volume<D>, step: Step, pace: PassPace<
 struct PassPace<'a> {
     pass: &'a Pass,
     job: &'a Job,
-    /// The work ignores the job's pause.
+    /// The work does not wait for a place in the queue of jobs, and continues while the job is paused.
     is_unqueued: bool,
 }
 

@@ -23,28 +23,30 @@ use volume_manager::{Pool, PoolError};
 
 use crate::chunks::{self, Chunks, step_bytes};
 
-/// The interval between two looks at the slabs. A slab is emptied if two in a row find it sparse.
+/// The interval between two checks of the slabs. A slab is emptied if two checks in a row find it sparse.
 const LOOK_EVERY: Duration = Duration::from_secs(15);
 /// How long a slab is left alone after its job has failed, and after an operator has cancelled it.
 const REST_AFTER_FAILURE: Duration = Duration::from_secs(3600);
 const REST_AFTER_CANCELLATION: Duration = Duration::from_secs(24 * 3600);
 /// How long the job waits for the deletion of the slab, after its last chunk has moved.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How often it looks meanwhile.
+/// How often the job checks whether the slab has been deleted.
 const POLL: Duration = Duration::from_millis(200);
 
-/// What the looks at the slabs have found.
+/// The results of earlier checks of the slabs.
 #[derive(Default)]
 pub(super) struct SparseSlabs {
     next_look: Duration,
-    /// The slabs that the last look found sparse.
+    /// The slabs that the last check found sparse.
     sparse: BTreeSet<Uuid>,
-    /// Until when slabs are left alone.
+    /// For each slab whose job has ended: the time before which it gets no new job.
     resting: BTreeMap<Uuid, Duration>,
 }
 
-/// Whether the other slabs of its group can take the chunks of a slab, and still have half its size free. With less, the pool
-/// would soon add a slab again. An oversized or outdated slab goes anyway, and its chunks get new slabs.
+/// Whether the group of a slab can do without it.
+///
+/// The other slabs must have room for its chunks, and then still have half its size free. With less, the pool would soon add a
+/// slab again. An oversized or outdated slab is always dispensable, because its chunks get new slabs.
 fn is_dispensable<D: BlockDevice>(pool: &Pool<D>, slab: &SlabUsage, all: &[SlabUsage]) -> bool {
     let others = all
         .iter()
@@ -56,7 +58,7 @@ fn is_dispensable<D: BlockDevice>(pool: &Pool<D>, slab: &SlabUsage, all: &[SlabU
         || thin::is_outdated(pool, slab)
 }
 
-/// Whether a slab is at most half full or outdated, and could be emptied. An empty one needs no job.
+/// Whether a slab should be emptied: it is dispensable, and either at most half full or outdated. An empty slab needs no job.
 fn is_sparse<D: BlockDevice>(pool: &Pool<D>, slab: &SlabUsage, all: &[SlabUsage]) -> bool {
     is_open(slab)
         && ((1..=u64::from(slab.slots) / 2).contains(&used_slots(slab))
@@ -64,7 +66,7 @@ fn is_sparse<D: BlockDevice>(pool: &Pool<D>, slab: &SlabUsage, all: &[SlabUsage]
         && is_dispensable(pool, slab, all)
 }
 
-/// The slab to empty next, if a look is due. The keeper asks at each scan while no slab is being emptied.
+/// Returns the slab to empty next, if a check is due. The keeper calls this at each scan while no slab is being emptied.
 pub(super) fn slab_to_empty<D: BlockDevice>(
     pool: &Pool<D>,
     known: &RefCell<SparseSlabs>,
@@ -75,12 +77,13 @@ pub(super) fn slab_to_empty<D: BlockDevice>(
     }
     let all = thin::slabs(pool);
     if all.iter().any(|slab| slab.has_one_table) {
-        // It finds out for the next look whether there is room, which also depends on thick volumes.
+        // Whether such a slab can be replaced depends on the pool's free space, which thick volumes change too. The survey finds
+        // that out in time for the next check.
         thin::ask_for_survey(pool);
     }
     let mut sparse = Vec::from_iter(all.iter().filter(|slab| is_sparse(pool, slab, &all)));
     if !sparse.is_empty() {
-        // A move keeps the slabs that it leaves.
+        // Skip the groups that a relocation is leaving. It keeps their slabs, so that it can be undone.
         let volumes = pool.volumes().into_iter();
         let left = BTreeSet::from_iter(
             volumes.filter_map(|it| thin::group_being_left(pool, &it.record())),
@@ -139,14 +142,15 @@ pub(super) async fn empty<D: BlockDevice>(
     job.end(outcome);
 }
 
-/// Returns how the job has ended, or `None` if the pool is closing. It gives up when guests need the slab's free slots.
+/// Moves the chunks out of a slab. Returns the job's outcome, or `None` if the pool is closing. The job is cancelled when guests
+/// need the slab's free slots.
 async fn move_out<D: BlockDevice>(
     pool: &Pool<D>,
     job: &Job,
     slab: &Volume<D>,
 ) -> Result<Option<Outcome>, PoolError> {
     let number = slab.lun();
-    // The branch whose family is being moved, and the chunk at which that continues.
+    // The branch whose family is being moved, and the number of the next chunk to move.
     let (mut branch, mut next) = (0, None);
     let mut worked_at = pool.clock().now();
     loop {

@@ -1,7 +1,10 @@
-//! The filler of a volume. It reads the snapshot for guests, and fills the chunks that their writes wait for. In between it fills
-//! all other chunks, as a job.
+//! The filler of a volume that has an origin: a snapshot, or zeroes.
 //!
-//! Only the job is paced, paused and queued. One task does both, so the job cannot overwrite a chunk that a guest has changed.
+//! It reads the snapshot for guests, and fills the chunks that their writes wait for. In between it fills all other chunks, as a
+//! job. A filled chunk is then *marked* in the volume's map, and guests may change it.
+//!
+//! Only the job is paced, paused and queued. One task fills for the guests and for the job, so the job cannot overwrite a chunk
+//! that a guest has changed.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -27,9 +30,9 @@ use volume_manager::pool::moves::{self, estimate_snapshot};
 use volume_manager::pool::thin;
 use volume_manager::{Pool, PoolError};
 
-/// How many reads of guests, or pieces that their writes wait for, are in flight.
+/// How many reads of guests are served at the same time, and how many pieces are filled at the same time for waiting writes.
 const TOGETHER: usize = 8;
-/// The most that writes get in one batch.
+/// The most chunks, and the most bytes, that one batch fills for waiting writes.
 const ASKED_CHUNKS: u64 = 128;
 const ASKED_BYTES: u64 = 32 << 20;
 /// How many further chunks are zeroed for a guest that writes sequentially. They share the flushes.
@@ -39,24 +42,27 @@ const CHECKPOINT: Duration = Duration::from_secs(2);
 /// How much of a snapshot is searched for data at a time. The window doubles while it has none.
 const WINDOW_BYTES: Range<u64> = 1 << 30..256 << 30;
 const WINDOW_RANGES: usize = 256;
-/// How much is deallocated at a time. The size follows the device, so that a guest waits about [`HOLE_TIME`] for it.
+/// The limits of how many bytes are deallocated at a time. The size adapts to the device's speed, so that one deallocation delays
+/// a guest by about [`HOLE_TIME`].
 const HOLE_BYTES: Range<u64> = 32 << 20..16 << 30;
 const HOLE_TIME: Duration = Duration::from_millis(50);
-/// The time between two tries while a write waits, while none does, and after a failure that only an operator can repair.
+/// The pause before the next try after a failure. `RETRY` applies at first, and while a write waits. `IDLE_RETRY` applies when
+/// the failure lasts. `FINAL_RETRY` applies to a failure that only an operator can repair.
 const RETRY: Duration = Duration::from_millis(100);
 const IDLE_RETRY: Duration = Duration::from_secs(2);
 const FINAL_RETRY: Duration = Duration::from_secs(30);
 /// How long a failure may last before the job stalls, or waiting writes fail.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// The least time between two checks that succeed.
+/// After a check has found that the rest of a thin clone fits in the pool, the next check waits this long.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// The least that a clone stores between two estimates of its rest.
+/// A thin clone stores at least this many bytes before the size of its remaining data is estimated again.
 const LEAST_STEP_BYTES: u64 = 4 << 20;
 
 /// The volume that has the snapshot, the snapshot, and its size.
 type Source<D> = (Arc<Volume<D>>, Uuid, u64);
 
-/// The copies that must have all zeroes before the job ends. A clone has none, and a copy that a job is adding does not count.
+/// The copies that must be completely zeroed before the job ends. The list is empty for a clone. It leaves out a copy that a job
+/// is adding.
 fn copies_to_zero<'a>(
     record: &'a VolumeRecord,
     origin: &'a OriginRecord,
@@ -75,16 +81,17 @@ struct Filler<'a, D> {
     volume: Arc<Volume<D>>,
     /// The identity of the origin. A later origin of the volume gets another filler.
     id: Uuid,
-    /// The ranges that are written and not marked yet.
+    /// The ranges that are written, but not yet marked as filled.
     written: RefCell<Vec<Range<u64>>>,
-    /// Where the runs ended that the last writes waited for.
+    /// The end offsets of the ranges that were last filled for waiting writes. A write that starts at one of them is sequential.
     asked_ends: RefCell<Vec<u64>>,
     hole_bytes: Cell<u64>,
-    /// Until when the job waits for a detached copy after a device has returned, before it is stalled again.
+    /// After a device has returned, the job waits until this time for a detached copy to be attached. Then it stalls again.
     retry_until: Cell<Duration>,
-    /// When the rest of a thin clone was last found to fit. `None` while it does not, or was not checked.
+    /// When a check last found that the remaining data of a thin clone fits in the pool. `None` if it does not fit, or before the
+    /// first check.
     fitted_at: Cell<Option<Duration>>,
-    /// The rest of a thin clone is estimated again when it has stored more than this.
+    /// The size of a thin clone's remaining data is estimated again once the clone stores more bytes than this.
     estimated_until_bytes: Cell<u64>,
 }
 
@@ -155,7 +162,7 @@ impl<D: BlockDevice> Filler<'_, D> {
         }
     }
 
-    /// `None` if the origin is zeroes, or the snapshot was deleted by force.
+    /// Looks up the snapshot of an origin. Returns `None` if the origin is zeroes, or the snapshot was deleted by force.
     fn source(&self, origin: &OriginRecord) -> Result<Option<Source<D>>, Refusal> {
         let Some(source) = origin.source else {
             return Ok(None);
@@ -228,7 +235,8 @@ impl<D: BlockDevice> Filler<'_, D> {
                         (of_guests.add(&refusal, clock.now()), refusal.lacks_slot);
                     job.retry_failed();
                     self.show(&job, [&of_guests, &of_job]);
-                    // A guest waits for a slot outside the gate, and then asks again.
+                    // A guest's write that lacks a slot is refused at once. It waits for a slot outside the gate, and then asks
+                    // again.
                     if of_guests.reason.is_some() || refusal.lacks_slot {
                         layer.requests().refuse_waiters(refusal);
                     }
@@ -256,7 +264,7 @@ impl<D: BlockDevice> Filler<'_, D> {
         }
     }
 
-    /// Shows the progress, and why the job has stalled.
+    /// Updates the progress and the stall reason of the job, and the stall reason of the volume's origin layer.
     fn show(&self, job: &Job, troubles: [&Trouble; 2]) {
         let reason_of = |lacks_slot: bool| {
             let mut alike = troubles
@@ -264,9 +272,9 @@ impl<D: BlockDevice> Filler<'_, D> {
                 .filter(|it| it.lacks_slot == lacks_slot);
             alike.find_map(|trouble| trouble.reason.clone())
         };
-        // All data of a clone can be read in a full pool, so that stalls only the job.
+        // A full pool stalls only the job and not the volume, because all data of a clone can still be read.
         let (stall, of_room) = (reason_of(false), reason_of(true));
-        // The new space stays usable while the job waits for a copy, so that is a stall of the job alone.
+        // A detached copy also stalls only the job, because the new space stays usable meanwhile.
         let of_copy = self
             .lacks_copy()
             .then_some("a copy is detached, and still has earlier data");
@@ -283,7 +291,7 @@ impl<D: BlockDevice> Filler<'_, D> {
         }
     }
 
-    /// Whether all is zeroed, and only a detached copy keeps the job from ending.
+    /// Whether all chunks are zeroed, and only a detached copy keeps the job from ending.
     fn lacks_copy(&self) -> bool {
         let record = self.volume.record();
         let is_detached = record
@@ -297,7 +305,8 @@ impl<D: BlockDevice> Filler<'_, D> {
                 .is_some_and(|it| it.missing_count() == 0)
     }
 
-    /// Does one thing that must not wait for the job's turn. Returns whether there was one.
+    /// Does one piece of the work that must not wait in the queue of jobs: loading the map, filling chunks for waiting writes, or
+    /// ending the filling. Returns whether there was such work.
     async fn serve(&self, origin: &OriginRecord, job: &Job) -> Result<bool, Refusal> {
         match self.volume.origin().filled() {
             None => boxed(filling::load(self.pool, &self.volume)).await?,
@@ -318,8 +327,10 @@ impl<D: BlockDevice> Filler<'_, D> {
         Ok(true)
     }
 
-    /// Waits for a while if a copy may have missed zeroes, and returns whether it has. Such a copy still has earlier data. A
-    /// recovery may continue with it, and must then find the origin in the record.
+    /// Waits for a while if a copy may have missed some of the zeroing. Returns whether it has waited.
+    ///
+    /// Such a copy still holds data from earlier users of the space. A recovery may continue with that copy, and must then still
+    /// find the origin in the volume's record.
     async fn wait_for_copies(&self, origin: &OriginRecord, job: &Job) -> bool {
         let (work, record) = (
             self.volume.origin().requests().next_work(),
@@ -347,7 +358,7 @@ impl<D: BlockDevice> Filler<'_, D> {
         must_wait
     }
 
-    /// Marks what was written. Returns whether there was anything.
+    /// Makes the written ranges durable, and marks their chunks as filled. Returns whether there were any.
     async fn mark(&self, origin: &OriginRecord) -> Result<bool, Refusal> {
         let written = self.written.take();
         if written.is_empty() {
@@ -415,7 +426,7 @@ impl<D: BlockDevice> Filler<'_, D> {
         bytes: Range<u64>,
         has_data: bool,
     ) -> Result<(), Refusal> {
-        // It does not wait for a slot, so a full pool stalls the job and gives up no snapshot for it.
+        // The filler does not wait for a free slot. So a full pool stalls the job, and gives up no snapshot for it.
         let (below, writer) = (self.volume.thin(), Writer::Guest(&|| false));
         let written = match has_data {
             true => {
@@ -469,7 +480,8 @@ impl<D: BlockDevice> Filler<'_, D> {
         let ran = in_background(self.write_missing(origin, job, &filled)).await;
         let _busy = job.hold();
         if !self.written.borrow().is_empty() {
-            // These chunks share the flushes. If they fail, the writes ask again, and get the error then.
+            // Also fill the chunks that writes wait for, so that they share the flushes. An error is ignored here: the writes ask
+            // again, and get the error then.
             let _ = self.write_asked(origin, &filled).await;
         }
         let has_marked = in_background(self.mark(origin)).await?;
@@ -501,7 +513,8 @@ impl<D: BlockDevice> Filler<'_, D> {
             let data;
             (data, at) = self.data_within(origin, window, filled.chunk_bytes).await?;
             if clock.now() >= checkpoint.get() && self.written.borrow().is_empty() {
-                // The search has taken the time of the whole batch. The next batch would only repeat it.
+                // The search for data has used up the time of this batch. Extend the batch, or the next one would only repeat the
+                // search.
                 checkpoint.set(clock.now() + CHECKPOINT);
             }
             window_bytes = match data.is_empty() {
@@ -565,7 +578,8 @@ impl<D: BlockDevice> Filler<'_, D> {
         Ok(end)
     }
 
-    /// The runs of chunks in a window that may have data, and up to where that list is complete.
+    /// Returns the ranges of `window` in which the snapshot may have data, rounded to whole chunks. Also returns the offset up to
+    /// which that list is complete.
     async fn data_within(
         &self,
         origin: &OriginRecord,
@@ -579,7 +593,7 @@ impl<D: BlockDevice> Filler<'_, D> {
         let (ranges, known_until) = found.await?;
         let end_of = |end: u64| end.next_multiple_of(chunk_bytes).min(window.end);
         let mut data = Vec::new();
-        // The chunk in which the answer ends counts as data.
+        // If the list is incomplete, the chunk in which it ends counts as data.
         for range in ranges.into_iter().chain(known_until.map(|at| at..at + 1)) {
             push_range(
                 &mut data,
@@ -589,8 +603,8 @@ impl<D: BlockDevice> Filler<'_, D> {
         Ok((data, known_until.map_or(window.end, |at| end_of(at + 1))))
     }
 
-    /// Stops a job that could not finish, so that it leaves the remaining room to guests. Returns false if guests may have to
-    /// be served first.
+    /// Fails if the remaining data of a thin clone does not fit in the pool. The job then stalls, and leaves the free space to
+    /// guests. Returns false if the caller must first serve the guests, and then check again.
     async fn check_room(&self, origin: &OriginRecord, filled: &ChunkSet) -> Result<bool, Refusal> {
         let pool = self.pool;
         let is_recent = |at: Duration| pool.clock().now() < at + CHECK_EVERY;
@@ -602,7 +616,8 @@ impl<D: BlockDevice> Filler<'_, D> {
             return Ok(false);
         };
         let record = self.volume.record();
-        // The estimate becomes too low, because the chunks of guests count as progress, and its error stays as the rest shrinks.
+        // The estimate of the remaining data becomes too low over time: chunks that guests write count as progress, and the
+        // estimate's error stays while the remainder shrinks. So estimate again if the worst case would not fit.
         if let Some(thin) = record.thin
             && moves::stored_bytes(pool, &thin) > self.estimated_until_bytes.get()
             && moves::check_rest_fits(
@@ -656,7 +671,7 @@ impl<D: BlockDevice> Filler<'_, D> {
                     result.wait().await;
                 };
                 or(done, self.interrupted(origin)).await;
-                // After a failure the writes ask again, and get the error then.
+                // An error is ignored here: the writes ask again, and get the error then.
                 if result.is_initialized()
                     || self.origin().as_ref() != Some(origin)
                     || self.write_asked(origin, filled).await.is_err()
@@ -669,8 +684,8 @@ impl<D: BlockDevice> Filler<'_, D> {
         *zip(result.get_or_init(|| work), serving).await.0
     }
 
-    /// Gets a thin volume another slab, if it has lacked slots for a second and `may_add` one. The keeper of slabs adds none
-    /// while a few are free, but a piece needs all of its slots at once.
+    /// Adds a slab for a thin volume that has lacked slots for a second, if `may_add` is true. The keeper of slabs adds none
+    /// while a few slots are free, but a piece needs all of its slots at once.
     async fn provide_slots(&self, trouble: &Trouble, lacks_slot: bool, may_add: bool) {
         let pool = self.pool;
         let has_lasted = |since: Duration| pool.clock().now() >= since + Duration::from_secs(1);
@@ -693,7 +708,7 @@ impl<D: BlockDevice> Filler<'_, D> {
                 return;
             }
         }
-        // The job shows that it is stalled. Its next attempt may find the room of empty slabs.
+        // No slab was added, so the job stays stalled. Delete empty slabs, so that its next attempt may find room.
         let deleted = thin::delete_empty_slabs(pool, Some(thin.group)).await;
         tracing::debug!(?deleted, "a clone gets no slab");
     }
@@ -703,14 +718,14 @@ impl<D: BlockDevice> Filler<'_, D> {
 #[derive(Default)]
 struct Trouble {
     since: Option<Duration>,
-    /// Set once the series has lasted too long.
+    /// The reason to report. It is set when the failures have lasted for [`PATIENCE`], or at once for a final failure.
     reason: Option<String>,
-    /// That reason is a full pool.
+    /// Whether `reason` is a full pool.
     lacks_slot: bool,
 }
 
 impl Trouble {
-    /// Returns how long to wait before the next try, if no guest waits.
+    /// Records a failure. Returns how long to wait before the next try, if no guest waits.
     fn add(&mut self, refusal: &Refusal, now: Duration) -> Duration {
         let since = *self.since.get_or_insert(now);
         if !refusal.is_final && now < since + PATIENCE {
@@ -726,7 +741,7 @@ impl Trouble {
     }
 }
 
-/// The value of `wanted`. `None` if it fails, or `stop` ends first.
+/// Awaits `wanted`, and returns its value. Returns `None` if `wanted` fails, or if `stop` ends first.
 async fn unless<T, E>(
     stop: impl Future<Output = ()>,
     wanted: impl Future<Output = Result<T, E>>,

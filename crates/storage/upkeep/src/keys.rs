@@ -25,10 +25,10 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const BUSY: Duration = Duration::from_secs(5);
 /// How many volumes have their keys repaired at once. They share their commits, and leave the disks time for guests and fences.
 const REPAIRS_AT_ONCE: usize = 32;
-/// A repair that takes longer may be hanging, and no longer counts among those.
+/// A repair that takes longer than this may be hanging, and no longer counts towards [`REPAIRS_AT_ONCE`].
 const REPAIR_TURN: Duration = Duration::from_secs(2);
 
-/// A turn for each volume whose keys are being repaired.
+/// The semaphore that enforces [`REPAIRS_AT_ONCE`].
 pub(super) struct RepairTurns(async_lock::Semaphore);
 
 impl Default for RepairTurns {
@@ -37,8 +37,8 @@ impl Default for RepairTurns {
     }
 }
 
-/// The replicas outside the devices that an operator named, while a named device is usable and has none. They stood in for that
-/// device while it was missing.
+/// The replicas that are not on the devices that an operator has named for the keys. They stood in for a named device while it
+/// was missing. The list is empty unless a named device is usable and has no replica.
 fn off_named_devices<D: BlockDevice>(snapshot: &DeviceView<D>, record: &VolumeRecord) -> Vec<Uuid> {
     let has = |device: &Uuid| record.keys.iter().any(|keys| keys.extent.device == *device);
     let is_free = |device: &Uuid| {
@@ -61,8 +61,8 @@ fn off_named_devices<D: BlockDevice>(snapshot: &DeviceView<D>, record: &VolumeRe
         .collect()
 }
 
-/// Checks the replicas of one volume's keys, and does what can be done now. Returns true when nothing more is needed until
-/// the volume or a device changes.
+/// Checks the replicas of one volume's keys, and takes one repair step if they need it. Returns true when nothing more is needed
+/// until the volume or a device changes.
 pub(super) async fn look_after<D: BlockDevice>(
     pool: &Pool<D>,
     turns: &RepairTurns,
@@ -71,7 +71,7 @@ pub(super) async fn look_after<D: BlockDevice>(
     if let Some(are_well) = check_keys(pool, &volume, false).await {
         return are_well;
     }
-    // Nothing of the volume is locked while it waits for its turn.
+    // No lock of the volume is held during this wait.
     let turn = turns.0.acquire().await;
     let end_turn = async {
         pool.clock().sleep(REPAIR_TURN).await;
@@ -120,7 +120,8 @@ async fn check_keys<D: BlockDevice>(
     let Some(Ok(mut health)) = or(async { Some(region.health_now().await) }, busy).await else {
         return Some(false);
     };
-    // The next commit would detect this, but it may come only after the next loss.
+    // A replica on an unusable device counts as stale. The next commit of the keys would detect that too, but another device may
+    // be lost before then.
     for info in &mut health {
         if info.health == ReplicaHealth::Current
             && let Some(problem) = info.device.and_then(|device| snapshot.unusable(device))
@@ -129,7 +130,7 @@ async fn check_keys<D: BlockDevice>(
         }
     }
     let record = volume.record();
-    // A replica that could not be opened does not know its device.
+    // A replica that could not be opened has no device name, so take the name from the record.
     for info in health.iter_mut().filter(|info| info.device.is_none()) {
         if let Some(keys) = record.keys.iter().find(|keys| keys.uuid == info.uuid) {
             info.device_name = snapshot.name(keys.extent.device);
@@ -165,11 +166,11 @@ async fn check_keys<D: BlockDevice>(
         Ok(true) => {
             known.keys.forget_failures();
             if snapshot.computers.exist() || volume.record().keys.len() == 2 {
-                // Between two steps the keys may depend on both of two servers, or of two disks.
+                // Take the next step at once. Until then the keys may need both of two servers, or both of two disks.
                 known.keys.check_now();
             }
         }
-        // There is no device for more of them.
+        // No device can take another replica.
         Ok(false) => return Some(are_in_place && is_settled),
         Err(error) => {
             tracing::debug!(volume = record.name, %error, "the keys could not be repaired yet");
@@ -179,7 +180,7 @@ async fn check_keys<D: BlockDevice>(
     Some(false)
 }
 
-/// Tracks since when replicas are stale, and records an event for each new one. Returns how long each has been stale.
+/// Notes when each replica became stale, and records an event for each newly stale one. Returns how long each has been stale.
 fn note_lost_keys<D: BlockDevice>(
     pool: &Pool<D>,
     record: &VolumeRecord,
@@ -227,7 +228,7 @@ async fn repair_step<D: BlockDevice>(
             .and_then(|device| snapshot.devices.get(&device))
             .is_some_and(|device| device.abandoned() == 0);
         let hung = device.is_some_and(|device| pool.keeper().hangs(device));
-        // A fence waits for a repair, so a slow disk gets one only if the majority needs it.
+        // A fence has to wait for a running repair. So a replica on a slow disk is repaired only if the majority needs it.
         let can_wait = device
             .and_then(|it| snapshot.devices.get(&it))
             .is_some_and(|it| it.is_avoided())
@@ -270,7 +271,8 @@ async fn repair_step<D: BlockDevice>(
         change.remove(&leftovers).await?;
         return Ok(true);
     }
-    // A tiebreaker that is no longer needed is treated like a dead one, but is left only for another device.
+    // A replica on a tiebreaker that is no longer needed is treated like a dead one. So it is replaced if another device can take
+    // a replica.
     for replica in unneeded_keys(&snapshot, record) {
         if members.contains(&replica) && !dead.contains(&replica) {
             dead.push(replica);
@@ -282,7 +284,8 @@ async fn repair_step<D: BlockDevice>(
             .any(|it| it.uuid == *replica && it.health == ReplicaHealth::Current)
     };
     if snapshot.computers.exist() {
-        // A server that is being removed may already be gone, unnoticed. It must not be among the last two.
+        // The first in the list is removed first. Put stale replicas first, and then those on a server that is being removed.
+        // That server may already be down, unnoticed, so its replica must not be one of the last two.
         let is_open = |replica| {
             device_of(replica)
                 .and_then(|it| snapshot.records.get(&it))
@@ -300,7 +303,8 @@ async fn repair_step<D: BlockDevice>(
     let good = members.len() - dead.len();
     let new = change.place(record, good, &dead, !away.is_empty()).await?;
     let Some(new) = new else {
-        // There are enough replicas without it. An extra dead one, left behind by a job, only raises the majority.
+        // No new replica was placed. If there are enough good ones, remove a dead one: it was left behind by a job, and only
+        // raises the number that a majority needs.
         if let Some(gone) = dead.first()
             && record.job.is_none()
             && good >= snapshot.computers.keys_wanted(record.keys_wanted).max(1)
@@ -314,7 +318,8 @@ async fn repair_step<D: BlockDevice>(
                 |gone: &&Uuid| device_of(**gone).is_some_and(|it| computers.gives_keys_up(it));
             let mut gone = dead.iter().find(is_given_up);
             if gone.is_some() && !computers.is_spread() {
-                // Remove a dead one on the server that keeps the keys first, or the last steps would need it.
+                // The keys are moving back to one server. If that server has a dead replica, remove it first. Otherwise the
+                // majority would need it in the last steps.
                 gone = dead.first();
             }
             let leaves_majority = |gone: &&Uuid| {
@@ -331,8 +336,8 @@ async fn repair_step<D: BlockDevice>(
             }
             return Ok(gone.is_some());
         }
-        // Of two replicas, one that is dead or on a tiebreaker beside the only disk is needed for the majority and protects
-        // nothing.
+        // With two replicas, the majority needs both. So the second one only adds a risk if it is dead, or if it is on a
+        // tiebreaker beside the only disk. It is removed below.
         let unneeded = unneeded_keys(&snapshot, record);
         let is_unneeded = unneeded.iter().any(|gone| dead.contains(gone));
         let is_dead = away.is_empty() && record.job.is_none();

@@ -17,7 +17,7 @@
 //!
 //! - This crate decides when work runs, and moves the data. It reads the records, and changes the record of one volume through
 //!   [`volume_manager::pool::change`]. A step that takes space or commits other records is a function of the pool.
-//! - Its state is in `scan::Memory` and in its tasks. What a command reads or resets is in the pool's
+//! - The keeper's own state is in `scan::Memory` and in its tasks. The state that commands read or reset is in the pool's
 //!   [`Keeper`](volume_manager::pool::keeper::Keeper). A restart may lose both, so a job keeps its progress with its data.
 //! - The keeper runs on the same thread as the commands that change devices, plexes, snapshots or jobs. Grants, documents,
 //!   reports and the heartbeat may use other threads.
@@ -69,9 +69,10 @@ use task::Key;
 
 /// The shortest pause between two scans.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(2);
-/// After a long scan, the tasks have the thread for this many times its length. One of them may be holding the pool's lock.
+/// The pause after a scan lasts this many times as long as the scan took. The tasks run during the pause, and one of them may be
+/// holding the pool's lock.
 const TASKS_SHARE: u32 = 4;
-/// The longest pause between two scans under load. A write may be waiting for the next one.
+/// The longest pause between two scans under load. A write may be waiting for the next scan.
 const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 
 /// Runs the keeper of a pool, and never returns. Only one call may run for a pool at a time.

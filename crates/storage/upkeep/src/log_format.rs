@@ -1,5 +1,7 @@
-//! Gives the region log of a volume its lists, once all servers are upgraded, and overflow areas when it needs them. A volume
-//! that no longer has a log loses both, so that older versions read its record again.
+//! Changes the format of a volume's region log.
+//!
+//! The log gets its lists of active extents and missed ranges once all servers are upgraded, and overflow areas when it needs
+//! them. A volume that no longer has a log loses both, so that older versions can read its record again.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,7 +18,7 @@ use volume_manager::{Pool, PoolError};
 
 use crate::task::Key;
 
-/// By volume: when a change that has failed is tried again.
+/// For each volume whose change of format has failed: when it is tried again.
 #[derive(Default)]
 pub(super) struct FormatDelays(RefCell<BTreeMap<Uuid, Backoff>>);
 
@@ -26,7 +28,7 @@ impl FormatDelays {
     }
 }
 
-/// Returns true when the log has the format that it should have.
+/// Starts a change of the log's format, if one is needed and due. Returns true if the log already has the right format.
 pub(super) fn scan<'a, D: BlockDevice>(
     pool: &'a Pool<D>,
     delays: &'a FormatDelays,

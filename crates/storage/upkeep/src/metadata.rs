@@ -9,7 +9,7 @@ use pool_model::PoolEvent;
 use volume_manager::Pool;
 use volume_manager::pool::keeper::DeviceView;
 
-/// The time from the opening, which checks most of it, to the first verification.
+/// The time from opening the pool to the first verification. Opening the pool already checks most of the metadata.
 const FIRST_AFTER: Duration = Duration::from_secs(3600);
 /// The time between two verifications.
 const EVERY: Duration = Duration::from_secs(24 * 3600);

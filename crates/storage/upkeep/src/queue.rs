@@ -19,9 +19,9 @@ use crate::task::Key;
 /// The failed attempts to start the queued jobs of a volume.
 #[derive(Default)]
 struct Attempts {
-    /// The data devices that were usable. With other devices, every job is tried again at once.
+    /// The data devices that were usable at those attempts. When this set changes, every job is tried again at once.
     usable: Vec<Uuid>,
-    /// By job: when it is tried again.
+    /// For each job that failed to start: when it is tried again.
     failed: BTreeMap<Uuid, Backoff>,
 }
 
@@ -39,7 +39,9 @@ impl QueueAttempts {
     }
 }
 
-/// Returns true when no job of the volume waits. Only commands hold each other up when one cannot begin.
+/// Starts the next queued job of a volume that can begin. Returns true when the volume has no queued job.
+///
+/// Queued commands start strictly in order. Any other job may pass one that cannot begin.
 pub(super) fn scan<'a, D: BlockDevice>(
     pool: &'a Pool<D>,
     queues: &'a QueueAttempts,
@@ -99,7 +101,7 @@ pub(super) fn scan<'a, D: BlockDevice>(
                 .get(&it.job.uuid)
                 .is_none_or(|delay| delay.is_over(now))
         });
-        // The other jobs restore redundancy or empty a device, so they pass the commands.
+        // Commands go last, because the other jobs restore redundancy or empty a device.
         due.min_by_key(|it| matches!(it.work, QueuedWork::Command { .. }))
     };
     if let Some(next) = next {
@@ -129,7 +131,7 @@ async fn try_queued<D: BlockDevice>(
     };
     let delay = failed.entry(job).or_default();
     if is_busy(&error) {
-        // The job of a related thin volume may end at any time.
+        // The job waits for that of a related thin volume, which may end at any time. So keep the delay short.
         delay.worked();
     }
     delay.failed(pool.clock().now());

@@ -7,10 +7,10 @@
 //! | 3. an ordinary job moves the own copies and the keys of each volume | those jobs |
 //! | 4. commit: no volume has the job | the volumes after the job |
 //!
-//! A clone gets the job with the commit that creates it. So all volumes of a family always have the same one, and none of them
-//! is converted meanwhile. The job can be [cancelled](moves::turn_back) until its last step.
+//! A new clone gets the job in the commit that creates the clone. So all volumes of a family always have the same job, and none
+//! of them is converted meanwhile. The job can be [cancelled](moves::turn_back) until its last step.
 //!
-//! A move to one copy has [other steps](whole_slabs).
+//! A move that ends with a single copy has [other steps](whole_slabs).
 
 mod in_place;
 mod slab_jobs;
@@ -31,20 +31,20 @@ use volume_manager::{Pool, PoolError};
 
 use crate::chunks::{self, Chunks, reason_of, step_bytes};
 
-/// How often the job looks whether other work has ended.
+/// How often the job checks whether the work that it waits for has ended.
 const POLL: Duration = Duration::from_millis(100);
-/// How long it waits for that before it counts as stalled.
+/// How long the job waits for other work before it counts as stalled.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// How many volumes start the jobs of their own copies with one commit.
 const VOLUMES_TOGETHER: usize = 32;
 
-/// What a round of the job has come to.
+/// The result of one round of the job.
 enum Round {
     Worked,
     Waits(MoveError),
 }
 
-/// Whether a goal names devices, and none of them takes anything new.
+/// Whether a goal names devices, and all of them are closed to new data or have left the pool.
 fn is_closed(config: &Config, goal: &RelocationGoal) -> bool {
     let is_closed = |device| config.devices.get(device).is_none_or(|it| it.closed);
     !goal.placement.is_empty() && goal.placement.iter().all(is_closed)
@@ -60,7 +60,8 @@ pub(super) async fn run<D: BlockDevice>(pool: &Pool<D>, id: Uuid) {
         let Some(job) = job.filter(|job| job.id() == id) else {
             return;
         };
-        // The job leaves the engine with its leader, and is then registered for another volume.
+        // The job is listed under one volume of the family, its leader. If that volume is deleted, the job is registered again
+        // under another one.
         if listed
             .as_ref()
             .is_none_or(|(known, _): &(Job, _)| known.volume() != job.volume())
@@ -84,7 +85,7 @@ pub(super) async fn run<D: BlockDevice>(pool: &Pool<D>, id: Uuid) {
     }
 }
 
-/// Stalls the job with a reason that names the way out.
+/// Stalls the job. The reason includes the command that undoes or replaces the job.
 async fn stall_relocation<D: BlockDevice>(pool: &Pool<D>, job: &Job, error: &PoolError) {
     let Some(volume) = pool.volume_with(job.volume()) else {
         return chunks::stall(pool, job, reason_of(error)).await;
@@ -139,7 +140,7 @@ async fn round<D: BlockDevice>(pool: &Pool<D>, job: &Job) -> Result<Round, PoolE
         }
     }
     let left_bytes = thin::map(pool).bytes_to_move(thin.branch, Move::ToGroup(thin.group));
-    // Chunks that are gathered in slabs of their own are copied twice.
+    // Chunks that first move to slabs of their own are copied twice: into those slabs, and then with the whole slabs.
     let is_gathered =
         record.source.is_some() && record.previous_group.is_some_and(|it| it != thin.group);
     let gathered_bytes = match is_gathered {
@@ -169,7 +170,8 @@ async fn round<D: BlockDevice>(pool: &Pool<D>, job: &Job) -> Result<Round, PoolE
                 .map_or(usize::MAX, |it| moves::copies_wanted(&it.record())),
         },
     };
-    // A job that only waits asks for no place, because the jobs of the own copies need those.
+    // Unless it is paused, the job does not ask for a place in the job engine here. It may only be waiting for the jobs of the
+    // own copies, which need those places.
     if job.settings().paused && job.ready().await.is_err()
         || move_pass(pool, job, chunks, thin.chunk_bytes.into(), gathered_bytes).await?
     {
@@ -178,8 +180,9 @@ async fn round<D: BlockDevice>(pool: &Pool<D>, job: &Job) -> Result<Round, PoolE
     boxed(end_relocation(pool, job)).await
 }
 
-/// The slab of another group that has the fewest chunks of a family. A job that returns was not admitted with any room, so it
-/// frees one slab after another.
+/// Among the slabs of other groups, returns the one with the least data of this family.
+///
+/// A job that undoes a cancelled move has no room set aside for it. So it empties one slab after another, which frees room.
 fn slab_to_leave<D: BlockDevice>(pool: &Pool<D>, thin: ThinRecord) -> Option<u16> {
     let map = thin::map(pool);
     let foreign = map
@@ -198,7 +201,8 @@ fn slab_to_leave<D: BlockDevice>(pool: &Pool<D>, thin: ThinRecord) -> Option<u16
         .map(|(_, number)| number)
 }
 
-/// Moves the chunks that lie elsewhere. Returns whether there were any. The job has `later_bytes` to copy after them.
+/// Moves the chunks that are not in the target group yet. Returns true if it has moved any, or if the job was stopped.
+/// `later_bytes` is the amount that the job has to copy after these chunks, and counts towards its total.
 async fn move_pass<D: BlockDevice>(
     pool: &Pool<D>,
     job: &Job,
@@ -232,7 +236,8 @@ async fn move_pass<D: BlockDevice>(
     Ok(has_moved)
 }
 
-/// The next step after the chunks have moved. It decides under the pool's lock, because clones and slabs come and go.
+/// Takes the next step after the chunks have moved. It decides under the pool's lock, because clones and slabs may be created or
+/// deleted at any time.
 async fn end_relocation<D: BlockDevice>(pool: &Pool<D>, job: &Job) -> Result<Round, PoolError> {
     let mut inner = pool.settled().await?;
     let relocation = moves::relocation(pool, &mut inner, job.id()).await?;
@@ -243,7 +248,7 @@ async fn end_relocation<D: BlockDevice>(pool: &Pool<D>, job: &Job) -> Result<Rou
     };
     let config = inner.config()?;
     let family = family_of(config, thin.branch);
-    // A job that returns promises no copy that was missing before.
+    // A job that undoes a cancelled move does not wait for copies, because they may have been missing before the move.
     let copies = record
         .goal
         .as_ref()

@@ -1,6 +1,7 @@
-//! The job that writes old data back for a rollback. It stores its position now and then, and continues there after a restart.
+//! The job that writes old data back for a rollback. It stores its position at checkpoints, and continues from there after a
+//! restart.
 //!
-//! A thin volume has this job only to undo a transfer, and needs one commit for that.
+//! A thin volume has this job only to undo a transfer, which takes one commit.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,7 +20,8 @@ use volume_manager::{Pool, PoolError, VolumeError};
 const UNIT_BYTES: u64 = 64 << 10;
 /// How many ranges of changes are asked for at a time.
 const RANGES: usize = 256;
-/// How much of a grown part is zeroed at a time, if the disks can deallocate and if they cannot.
+/// How many bytes are zeroed at a time in the part that the volume has grown by since the snapshot. `DEALLOCATED_BYTES` applies
+/// if the disks can deallocate, and `ZEROED_BYTES` otherwise.
 const DEALLOCATED_BYTES: u64 = 1 << 30;
 const ZEROED_BYTES: u64 = 8 << 20;
 /// The time between two checkpoints.
@@ -27,7 +29,8 @@ const CHECKPOINT_EVERY: Duration = Duration::from_secs(10);
 /// The time between two tries after a failure.
 const RETRY: Duration = Duration::from_secs(2);
 
-/// Runs until the volume is rolled back, or that cannot continue in this opening of it.
+/// Runs the rollback of a volume, and tries again after failures. It returns when the rollback has ended, its snapshot is lost,
+/// or the volume is closed.
 pub(super) async fn restore<D: BlockDevice>(pool: &Pool<D>, volume: Arc<Volume<D>>) {
     while let Some(job) = snapshots::rollback_job(pool, &volume)
         && let Some(source) = volume
@@ -70,7 +73,8 @@ impl<D: BlockDevice> Rollback<'_, D> {
         stored.is_some_and(|it| it.job.uuid == self.job.id()) && self.job.check().is_ok()
     }
 
-    /// Begins at the last checkpoint, because a failure may have lost the writes since. Returns early if it is no longer current.
+    /// Runs the rollback from the last checkpoint, because a failure may have lost later writes. Returns early when
+    /// [`Self::is_current`] becomes false.
     async fn run(&self) -> Result<(), PoolError> {
         if self.volume.record().thin.is_some() {
             return self.finish().await;
@@ -98,7 +102,7 @@ impl<D: BlockDevice> Rollback<'_, D> {
                 self.job.unstall();
             }
             at = reached;
-            // The job shows its whole size only when it is done.
+            // The progress stays below the total until the job is done.
             let size_bytes = self.volume.size_bytes();
             self.job.set_progress(at.min(size_bytes - 1), size_bytes);
             if clock.now() >= due || self.job.settings().paused {
@@ -139,7 +143,8 @@ impl<D: BlockDevice> Rollback<'_, D> {
         Ok(Some(ran.await?.reached))
     }
 
-    /// The snapshot store has no data for a hole, so it is not read, and becomes a hole again. A damaged block stays damaged.
+    /// Writes one piece of the snapshot back to the volume. A hole in the snapshot becomes a hole again, without a read of the
+    /// snapshot store. A damaged block stays damaged.
     async fn write_back(&self, piece: Range<u64>) -> Result<(), SnapshotReadError> {
         let old = self
             .volume
@@ -168,7 +173,7 @@ impl<D: BlockDevice> Rollback<'_, D> {
         Ok(())
     }
 
-    /// Zeroes the start of a range that the volume has grown by since the snapshot. Returns where it continues.
+    /// Zeroes the start of a range that the volume has grown by since the snapshot. Returns the offset at which to continue.
     async fn zero_grown_part(&self, range: Range<u64>) -> Result<u64, SnapshotReadError> {
         let layer = self.volume.snapshots();
         let deallocates = self.volume.deallocates() == Some(true);
@@ -208,7 +213,7 @@ impl<D: BlockDevice> Rollback<'_, D> {
             }
             Ok(())
         });
-        // The rollback does not depend on it, for example when the configuration is full.
+        // The rollback continues even if its position cannot be stored, for example because the configuration is full.
         if let Err(error) = stored.await {
             tracing::warn!(volume = self.volume.record().name, %error, "the position of its rollback is not stored");
         }
@@ -217,7 +222,8 @@ impl<D: BlockDevice> Rollback<'_, D> {
 
     async fn finish(&self) -> Result<(), PoolError> {
         let _busy = self.job.hold();
-        // A thin volume leaves its branch. No snapshot of that branch may be waiting for its commit then.
+        // A thin volume moves to another branch here. Lock its snapshots, so that no new snapshot of the old branch is waiting
+        // for its commit.
         let _turn = match self.volume.record().thin {
             Some(_) => Some(self.pool.keeper().lock_snapshots(self.volume.uuid()).await),
             None => self.volume.flush().await.map(|()| None)?,

@@ -1,7 +1,7 @@
-//! The saver of a volume saves the chunks that writes ask for, and resizes the store.
+//! The saver of a volume copies old chunks to the snapshot store before writes change them. It also resizes the store.
 //!
 //! It gives a snapshot up only for lack of room, for a dead disk, or when the saved data cannot be trusted. While the store is
-//! away or slow, the writes wait. A snapshot is recorded as lost before any write may change what it reads.
+//! unreachable or slow, the writes wait. A snapshot is recorded as lost before any write may change data that the snapshot needs.
 
 mod disks;
 
@@ -29,25 +29,25 @@ use disks::{Disks, has_data};
 const BATCH_CHUNKS: usize = 128;
 /// How long a write waits in a pool without room, or for a store that fails, before a snapshot is given up.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// How long it waits for room that a job gives back, and how long a rollback waits for its store to grow. Initiators give a
-/// command 30 s.
+/// How long a write waits for room that a job gives back, and how long a rollback waits for its store to grow. This is below the
+/// 30 s after which initiators time a command out.
 const LONG_PATIENCE: Duration = Duration::from_secs(20);
-/// The time between two tries while a write waits, and while none does.
+/// The pause between two tries: `RETRY` while a write waits, and `IDLE_RETRY` otherwise.
 const RETRY: Duration = Duration::from_millis(100);
 const IDLE_RETRY: Duration = Duration::from_secs(5);
-/// The time before chunks are moved again, after that has failed or has left some where they were.
+/// The pause before the store is compacted again, after a move of chunks has failed or a whole pass has moved none.
 const MOVE_RETRY: Duration = Duration::from_secs(600);
 
 struct Saver<'a, D> {
     pool: &'a Pool<D>,
     owner: Arc<Volume<D>>,
-    /// Since when the waiting writes have met a failure, or a full store.
+    /// The time since which the waiting writes have been stalled by a failure or a full store.
     stalled_since: Cell<Option<Duration>>,
-    /// The start of the last stall in which a job had room to give back.
+    /// The value of `stalled_since` in the last stall during which a job had room to give back.
     awaits_job_since: Cell<Option<Duration>>,
-    /// The store is changing its size, or has failed to for another cause than a lack of room.
+    /// Whether the store is being resized, or its resizing has failed for another reason than a lack of room.
     is_resizing: Cell<bool>,
-    /// The slot at which the store is about to end. It outlasts a table that is read again.
+    /// While the store shrinks: the slot at which it will end. It is kept here so that it still applies if the table is reloaded.
     end: Cell<Option<u32>>,
     compaction: Cell<Compaction>,
 }
@@ -79,7 +79,7 @@ pub(super) async fn run<D: BlockDevice>(pool: &Pool<D>, owner: Arc<Volume<D>>) {
     .await;
     pool.keeper().drop_earmark(saver.owner.uuid());
     pool.keeper().set_promised_bytes(saver.owner.uuid(), 0);
-    // The volume may need a saver again by now, or have been opened again.
+    // Have the keeper check the volume again. It may need a new saver by now, or may have been reopened.
     saver.owner.mark_changed();
 }
 
@@ -101,7 +101,8 @@ impl<D: BlockDevice> Saver<'_, D> {
             }
             let step = self.step(&mut open);
             let stepped = match self.owner.is_restoring() {
-                // It saves for a rollback or a transfer, which would otherwise yield to the saver as to a guest.
+                // During a rollback or a transfer, the saver's I/O counts as background I/O. Otherwise that job would take it for
+                // a guest's I/O, and slow down.
                 true => in_background(step).await,
                 false => step.await,
             };
@@ -120,7 +121,8 @@ impl<D: BlockDevice> Saver<'_, D> {
         }
     }
 
-    /// Does the next thing. `None` if there is nothing to do.
+    /// Does the saver's next piece of work, such as loading the table or saving a batch of chunks. Returns `None` if there is
+    /// none.
     async fn step(&self, open: &mut Option<OpenPiece>) -> Result<Option<Outcome>, StoreError> {
         let layer = self.owner.snapshots();
         let volume = self.pool.store_of(&self.owner, StoreKind::Snapshots);
@@ -135,7 +137,8 @@ impl<D: BlockDevice> Saver<'_, D> {
             *open = None;
             return self.load().await.map(|()| Some(Outcome::Saved));
         };
-        // Before any batch, after which the damage would not be found at the next start.
+        // Record damaged snapshots before saving another batch. After another batch, the next start would no longer find the
+        // damage.
         let damaged = layer.look(|state| state.damaged.clone());
         if !damaged.is_empty() {
             self.give_up(
@@ -162,7 +165,8 @@ impl<D: BlockDevice> Saver<'_, D> {
                 layer.requests().wake_writers();
                 return Ok(Some(Outcome::Saved));
             }
-            // A new snapshot may be reserving the space of those slots, and a rollback has done so.
+            // Free slots are not erased while a snapshot is being created, because it may be reserving their space. Nor are they
+            // erased during a rollback or a transfer, which may have been promised that space.
             if !store.has_slots_to_erase()
                 || layer.look(|state| state.is_creating)
                 || self.owner.needs_its_store()
@@ -208,7 +212,7 @@ impl<D: BlockDevice> Saver<'_, D> {
         let (store, damaged) = Store::load(layer, volume, &points).await?;
         store.end_at(self.end.get());
         if self.owner.record().restoring.is_some() {
-            // The rollback has taken space that it may not need.
+            // The rollback has reserved space that it may not need. Let the free slots be erased later.
             store.erase_free_slots();
         }
         layer.change(|state| {
@@ -219,7 +223,7 @@ impl<D: BlockDevice> Saver<'_, D> {
         Ok(())
     }
 
-    /// Waits a moment and returns true, until the writes have been stalled for `patience`.
+    /// If the writes have been stalled for less than `patience`, sleeps for [`RETRY`] and returns true. Otherwise returns false.
     async fn is_patient(&self, patience: Duration) -> bool {
         let (clock, now) = (self.pool.clock(), self.pool.clock().now());
         let since = self.stalled_since.get().unwrap_or(now);
@@ -231,7 +235,7 @@ impl<D: BlockDevice> Saver<'_, D> {
         is_patient
     }
 
-    /// Has a job give back room that the store can use. Returns whether one has had any since the writes began to wait.
+    /// Asks a job to give back room that the store can use. Returns whether any job has had such room during the current stall.
     async fn awaits_job(&self) -> bool {
         let (record, since) = (self.owner.record(), self.stalled_since.get());
         let way = block::join::boxed(moves::make_way_for_store(self.pool, &record)).await;
@@ -241,8 +245,8 @@ impl<D: BlockDevice> Saver<'_, D> {
         self.awaits_job_since.get() == since
     }
 
-    /// Lets the writes wait for a store that is away or slow, without a time limit. They are refused instead if they would fail
-    /// anyway, or belong to a rollback or a transfer, which reports the `reason`.
+    /// Lets the writes wait, without a time limit, for a store that is unreachable or slow. They are refused with `reason` after
+    /// [`PATIENCE`] if they would fail anyway, or if they belong to a rollback or a transfer.
     async fn wait_for_store(&self, reason: &str) {
         if !self.owner.is_restoring() && has_data(&self.pool.device_view().await, &self.owner) {
             self.stalled_since.set(None);
@@ -258,13 +262,16 @@ impl<D: BlockDevice> Saver<'_, D> {
         store.map_or(Disks::InUse, |store| Disks::of(&view, &store))
     }
 
-    /// Gives the store time to grow, and then gives up the oldest snapshot that is not reserved and that no clone needs.
-    /// `is_growing` says that the store has not met a lack of room. No snapshot is given up then.
+    /// Handles a full store. It gives the store time to grow, and then gives up one snapshot: the oldest among those of the least
+    /// worth. Snapshots that clones need, and reserved ones, come last.
+    ///
+    /// `is_growing` means that the store is still trying to grow, and has not run out of room. No snapshot is given up then.
     async fn make_room(&self, is_growing: bool) {
         if !self.has_waiters() {
             return;
         }
-        // No guest is waiting, and the snapshot that undoes the rollback may be the only copy of its data.
+        // Give up no snapshot during a rollback or a transfer. No guest is waiting, and the snapshot that undoes the rollback may
+        // be the only copy of its data.
         if self.owner.is_restoring() {
             let patience = if is_growing { LONG_PATIENCE } else { PATIENCE };
             if !self.is_patient(patience).await {
@@ -272,7 +279,7 @@ impl<D: BlockDevice> Saver<'_, D> {
             }
             return;
         }
-        // A disk that is out of use offers no room, although it may have some.
+        // A disk that is unreachable or has failed offers no room, although it may have free space.
         if is_growing || self.store_disks().await != Disks::InUse {
             return self.wait_for_store("its snapshot store cannot grow").await;
         }
@@ -282,7 +289,7 @@ impl<D: BlockDevice> Saver<'_, D> {
             return;
         }
         let points = self.owner.snapshots().look(|state| state.points());
-        // If the least is reserved, the file system below a sparse file has not kept its promise.
+        // This can be a reserved snapshot only if the file system below a sparse file has failed to provide the reserved space.
         match points.iter().min_by_key(|point| point.worth) {
             Some(oldest) => {
                 let shortage = self.owner.snapshots().look(|state| state.shortage.clone());
@@ -377,7 +384,7 @@ impl<D: BlockDevice> Saver<'_, D> {
         self.give_up(SnapshotState::Failed, detail, |_| true).await;
     }
 
-    /// The waiting writes fail, and their initiators repeat them.
+    /// Fails the waiting writes with a temporary error, so that their initiators repeat them.
     fn refuse(&self, reason: &str) {
         self.stalled_since.set(None);
         let reason = format!("old data cannot be saved for its snapshots: {reason}");
@@ -387,24 +394,24 @@ impl<D: BlockDevice> Saver<'_, D> {
             .refuse_waiters(Refusal::for_now(reason));
     }
 
-    /// Records snapshots as lost, by their generations. If that fails, the waiting writes are refused.
+    /// Records as lost the snapshots for whose generation `is_lost` is true. If that fails, the waiting writes are refused.
     async fn give_up(&self, state: SnapshotState, detail: &str, is_lost: impl Fn(u32) -> bool) {
         let recorded = snapshots::record_loss(self.pool, &self.owner, state, detail, is_lost).await;
         if let Err(error) = &recorded {
             self.refuse(&format!("{detail}, and that cannot be recorded: {error}"));
         }
         if recorded.is_err() || self.loaded().is_none() {
-            // A new snapshot may be waiting for a store that keeps failing.
+            // Pause before the next try. The saver may keep running for a new snapshot that waits for a store that keeps failing.
             self.pool.clock().sleep(RETRY).await;
         }
     }
 
-    /// Gives all snapshots up if writes wait for a store whose disk is dead. The saver cannot do that itself, because its I/O on
-    /// that disk may never end.
+    /// Gives all snapshots up if writes wait for a store whose disk is dead. This runs beside the saving loop, because that
+    /// loop's I/O on the dead disk may never end.
     async fn watch_for_dead_disk(&self, has_ended: &Cell<bool>) {
         let (layer, mut due) = (self.owner.snapshots(), None);
         loop {
-            // A waiting write asks again every few milliseconds.
+            // A waiting write signals its request every few milliseconds, so this loop needs no timer.
             let work = layer.requests().next_work();
             if has_ended.get() {
                 return;
@@ -424,7 +431,7 @@ impl<D: BlockDevice> Saver<'_, D> {
     }
 }
 
-/// Whether an error of a store says only that the store is not there now, or is slow.
+/// Whether an error of a store means only that the store is unreachable or slow for now.
 fn is_absence(error: &VolumeError) -> bool {
     match error {
         VolumeError::Device { source, .. } => error.is_hang() || Disconnected::is_cause_of(source),
@@ -432,7 +439,7 @@ fn is_absence(error: &VolumeError) -> bool {
     }
 }
 
-/// The room that was last kept for clones.
+/// The free space that was last set aside for the store to grow into, so that clones do not lose their snapshots.
 #[derive(Default)]
 struct Earmark {
     /// The snapshots for which the store may have to grow to `size_bytes`.
@@ -454,7 +461,7 @@ struct Compaction {
     not_before: Duration,
 }
 
-/// Whether a store cannot grow because there is no room. Any other cause may pass.
+/// Whether a store cannot grow because there is no room. Any other cause may be temporary.
 fn is_lack_of_room(error: &PoolError) -> bool {
     matches!(
         error,
@@ -533,7 +540,8 @@ impl<D: BlockDevice> Saver<'_, D> {
                 progress.await;
                 continue;
             };
-            // The store of a replica must not take the room of its own promotion.
+            // The store of a replica is not resized until the room for the replica's promotion is set aside. It might take that
+            // room.
             may_resize = may_resize
                 || self.owner.record().replica.is_none()
                 || replicas::has_room_aside(pool).await;
@@ -543,7 +551,7 @@ impl<D: BlockDevice> Saver<'_, D> {
                 continue;
             }
             self.follow_clones(&store, &mut earmark).await;
-            // The table may have been read again meanwhile. Only the present one knows which slots are free.
+            // The table may have been reloaded meanwhile. Only the current table knows which slots are free.
             let is_present = self.loaded().is_some_and(|it| Arc::ptr_eq(&it, &store));
             if is_present && pool.clock().now() >= shrink_at && self.shrink(&store).await {
                 shrink_at = pool.clock().now() + IDLE_RETRY;
@@ -584,7 +592,7 @@ impl<D: BlockDevice> Saver<'_, D> {
         }
     }
 
-    /// Finds out to which size the store may have to grow for clones.
+    /// Computes the size to which the store may have to grow for the snapshots that clones depend on.
     async fn follow_clones(&self, store: &Store<D>, earmark: &mut Earmark) {
         let points = self.owner.snapshots().look(|state| state.points());
         if points != earmark.points || store.slots_per_piece() != earmark.slots_per_piece {
@@ -600,12 +608,12 @@ impl<D: BlockDevice> Saver<'_, D> {
         }
     }
 
-    /// Keeps room in the pool for the snapshots that clones depend on. Returns why it cannot.
+    /// Sets room aside in the pool for the snapshots that clones depend on. Returns the reason if it cannot.
     async fn keep_earmark(&self, store: &Store<D>, earmark: &mut Earmark) -> Option<String> {
         self.follow_clones(store, earmark).await;
         let (before, now) = (earmark.store_bytes, self.pool.clock().now());
         earmark.store_bytes = store.volume.size_bytes();
-        // From time to time too, so that it follows the store to other devices.
+        // The earmark is also renewed periodically, so that it follows the store to other devices.
         let is_due =
             earmark.size_bytes > 0 && (before != earmark.store_bytes || now >= earmark.renew_at);
         if is_due {

@@ -32,12 +32,12 @@ const FORGET_EVERY: Duration = Duration::from_secs(60);
 const SWEEP_EVERY: Duration = Duration::from_secs(2);
 /// The interval between two attempts to finish stuck atomic writes.
 const INTENTS_EVERY: Duration = Duration::from_secs(1);
-/// The interval between two looks at the late reads of a volume.
+/// The interval between two checks of a volume's late reads, which a plex has not answered in time.
 const LATE_READS_EVERY: Duration = Duration::from_millis(500);
 /// The interval between two checks of the replicas of keys and configuration.
 const REPLICAS_EVERY: Duration = Duration::from_secs(3);
 
-/// What the keeper remembers between two scans, and no command sees. Each task gets only the part of its own subject.
+/// The state that the keeper keeps between two scans. Commands cannot see it. Each task gets only the field that it needs.
 #[derive(Default)]
 pub(super) struct Memory {
     /// Changes when the pool is exported or replaced.
@@ -60,12 +60,12 @@ struct VolumeTimers {
     sweep: Timer,
     /// The next attempt to finish stuck atomic writes.
     intents: Timer,
-    /// The next look at its late reads.
+    /// The next check of its late reads.
     late_reads: Timer,
 }
 
 impl Memory {
-    /// Forgets the timers and the delays of an earlier pool.
+    /// Forgets all timers and retry delays if `generation` has changed, because they belong to an earlier pool.
     pub(super) fn follow(&self, generation: u64) {
         if self.generation.replace(generation) != generation {
             self.metadata_due.take();
@@ -165,7 +165,8 @@ pub(super) fn scan<'a, D: BlockDevice>(
     }
 }
 
-/// Starts only the work that guests may wait for, because other volumes are still being opened. No volume rests meanwhile.
+/// The scan while the pool is still opening its volumes. It starts only the work that guests may wait for, and keeps every volume
+/// on the list for the next scan.
 fn scan_for_guests<'a, D: BlockDevice>(
     pool: &'a Pool<D>,
     memory: &'a Memory,
@@ -186,7 +187,7 @@ fn scan_for_guests<'a, D: BlockDevice>(
     }
 }
 
-/// Returns true when the checksums of the volume need nothing, now or later.
+/// Starts the tasks for a volume's checksums. Returns true when no such work is due, now or later.
 fn scan_integrity<'a, D: BlockDevice>(
     pool: &'a Pool<D>,
     tasks: &mut Tasks<'a, Key>,
@@ -221,7 +222,8 @@ fn scan_integrity<'a, D: BlockDevice>(
     conversion == Due::No && findings == Due::No && !lacks_checksums
 }
 
-/// Returns true when the volume has no job that moves chunks, or another volume leads that job.
+/// Starts the task for a volume's conversion or relocation. Returns true when the volume has no such job, or the job is listed
+/// under another volume of its family.
 fn scan_moves<'a, D: BlockDevice>(
     pool: &'a Pool<D>,
     tasks: &mut Tasks<'a, Key>,
@@ -276,7 +278,7 @@ fn scan_devices<'a, D: BlockDevice>(
     }
 }
 
-/// Returns true when the volume needs nothing, now or later.
+/// Starts the tasks for a volume's keys, queued jobs, copies and log. Returns true when no such work is due, now or later.
 fn scan_volume<'a, D: BlockDevice>(
     pool: &'a Pool<D>,
     memory: &'a Memory,
@@ -315,7 +317,7 @@ fn scan_volume<'a, D: BlockDevice>(
         && record.plexes.iter().all(takes_part)
 }
 
-/// Returns true when the volume has no failing copy, stuck write or late read.
+/// Starts the tasks for a volume's failing copies, stuck atomic writes and late reads. Returns true when it has none of them.
 fn scan_troubles<'a, D: BlockDevice>(
     pool: &'a Pool<D>,
     memory: &'a Memory,
@@ -346,7 +348,8 @@ fn scan_troubles<'a, D: BlockDevice>(
     troubled.is_empty() && !is_stuck && !has_late_reads
 }
 
-/// Returns true when the keys were found healthy, and the volume was not marked as changed since.
+/// Starts a check of a volume's keys, if one is due. Returns true when the last check found them healthy, and the volume has not
+/// been marked as changed since.
 fn scan_keys<'a, D: BlockDevice>(
     pool: &'a Pool<D>,
     memory: &'a Memory,
@@ -396,7 +399,8 @@ fn scan_intents<'a, D: BlockDevice>(
     }
 }
 
-/// Returns true when its plexes are equal, its log says so, and its checksums are stored.
+/// Starts the tasks that attach, sweep and copy a volume's plexes, and that end its job. Returns true when the volume has no job,
+/// its plexes are equal, its region log is clean, and its checksums are stored.
 fn scan_mirror<'a, D: BlockDevice>(
     pool: &'a Pool<D>,
     memory: &'a Memory,
@@ -442,7 +446,7 @@ fn scan_mirror<'a, D: BlockDevice>(
         tasks.start(Key::Attach(uuid), async move {
             attach::attach_ready(pool, &volume).await;
             if volume.record().has_checksum_areas() {
-                // The copy has no valid directory of checksums until the next sweep.
+                // Sweep at once, because the attached copy has no valid directory of checksums until the next sweep.
                 memory.timers(uuid).sweep.advance_to(now);
                 pool.keeper().wake();
             }
@@ -479,7 +483,7 @@ fn scan_mirror<'a, D: BlockDevice>(
 fn start_sweep<'a, D: BlockDevice>(tasks: &mut Tasks<'a, Key>, volume: Arc<Volume<D>>) {
     tasks.start(Key::Sweep(volume.uuid()), async move {
         let mut swept = volume.mirror().sweep().await;
-        // Writes may be waiting for room, and the next scan may have to wait for a commit.
+        // Sweep again without waiting for the next scan, which a commit may delay. Writes may be waiting for room in the log.
         while swept.is_ok() && volume.mirror().wants_room() {
             yield_now().await;
             swept = volume.mirror().sweep().await;
@@ -490,7 +494,7 @@ fn start_sweep<'a, D: BlockDevice>(tasks: &mut Tasks<'a, Key>, volume: Arc<Volum
     });
 }
 
-/// Runs the job with this identity, which `volume` has. It returns when the job has ended, or cannot run for now.
+/// Runs the conversion or relocation `id` of `volume`. It returns when the job has ended, or cannot run for now.
 async fn run_move<D: BlockDevice>(pool: &Pool<D>, volume: Arc<Volume<D>>, id: Uuid) {
     if volume.record().resume.conversion.is_some() {
         Box::pin(conversion::run(pool, volume, id)).await;

@@ -1,5 +1,8 @@
 //! The keeper of slabs. It is one task of the pool's keeper, and starts a task of its own for each piece of work, so that a slab
-//! on a hung disk delays no other. It looks only at what the map reports, and at what the last survey found.
+//! on a hung disk delays no other.
+//!
+//! It acts only on the work that the map of thin volumes reports, and on the results of the last *survey*, which compares the
+//! records with the slabs.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,12 +20,12 @@ use volume_manager::pool::thin::{self, Want, free_bytes, is_open};
 use volume_manager::pool::{block_checksums, jobs, opening};
 use volume_manager::{Pool, PoolError};
 
-/// The interval between two looks at the free slots and at the families that have changed.
+/// The interval between two checks of the free slots and of the families that have changed.
 const TICK: Duration = Duration::from_secs(1);
 /// The limits of the pause between two scans.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(2);
 const LONGEST_PAUSE: Duration = Duration::from_millis(20);
-/// How often writes that wait in a full pool are looked after.
+/// How often the keeper tries again to find room for writes that wait in a full pool.
 const FULL_RETRY: Duration = Duration::from_millis(200);
 /// A group counts as full when adding a slab has kept failing for this long, whatever the reason.
 const OUTAGE: Duration = Duration::from_secs(30);
@@ -33,11 +36,11 @@ const AT_ONCE: usize = 16;
 enum Task {
     /// Reads the table of a slab.
     Load(u16),
-    /// Lists and adds slabs for a group.
+    /// Gives the branches of a group slabs with free slots, and adds a slab if necessary.
     Supply(Uuid),
-    /// Erases the entries that nobody reads in the family of a branch.
+    /// Erases the table entries that no volume or snapshot reads any more, in the family of a branch.
     Collect(u32),
-    /// Erases the orphans of a slab, and deallocates its free slots.
+    /// Erases the orphaned table entries of a slab, and deallocates its free slots.
     Tidy(u16),
     /// Gives a slab a copy that it lacks.
     AddCopy(u16),
@@ -81,9 +84,10 @@ struct Schedule {
     not_before: BTreeMap<Task, Duration>,
     /// The tasks whose last run failed, and since when. Only the first failure is logged.
     failing: BTreeMap<Task, Duration>,
-    /// What each group wanted when it was last supplied. The same is not tried again unless a write waits.
+    /// The requests for slots that each group had when it was last supplied. The same requests are not handled again unless a
+    /// write waits.
     supplied: BTreeMap<Uuid, Vec<Want>>,
-    /// What was free in each group at the last tick.
+    /// The free bytes of each group at the last tick.
     free_bytes: BTreeMap<Uuid, u64>,
     next_tick: Duration,
 }
@@ -109,7 +113,7 @@ pub(super) async fn keep<D: BlockDevice>(pool: &Pool<D>) {
             schedule.not_before.clear();
             schedule.supplied.clear();
         }
-        // It would keep the devices open.
+        // Holding this across the wait below would keep the devices open.
         drop(changed);
         let (now, is_in_use) = (clock.now(), thin::is_in_use(pool));
         schedule.borrow_mut().not_before.retain(|_, at| *at > now);
@@ -166,7 +170,7 @@ impl<'a, D: BlockDevice> Scan<'a, '_, D> {
         }
         thin::report_repairs(pool);
         self.supply(now);
-        // Writes in a full pool wait for these two.
+        // Writes in a full pool wait for `Collect` and `Tidy`, so these run even while volumes are still being opened.
         for branch in map.families_with_work() {
             let collect = async move || thin::map(pool).collect(branch).await;
             self.start(Task::Collect(branch), thin::in_steps(pool, collect));
@@ -179,7 +183,8 @@ impl<'a, D: BlockDevice> Scan<'a, '_, D> {
         }
         let (with_orphans, lacking_copies, to_merge) = {
             let found = thin::found(pool);
-            // The newest goes first. Otherwise the entries of the oldest would be rewritten for each branch of a line of clones.
+            // Merge the newest branch first. Otherwise, in a chain of clones, the entries of the oldest branch would be rewritten
+            // once for each branch.
             let to_merge = found.to_merge.last().copied();
             (
                 found.with_orphans.clone(),
@@ -240,7 +245,7 @@ impl<'a, D: BlockDevice> Scan<'a, '_, D> {
         });
     }
 
-    /// Supplies the groups whose branches ask for slots, and those whose free slots have become fewer.
+    /// Starts a `Supply` task for each group whose branches ask for slots, or whose free space has decreased.
     fn supply(&mut self, now: Duration) {
         let (pool, schedule) = (self.pool, self.schedule);
         let mut groups: BTreeMap<Uuid, Vec<Want>> = BTreeMap::new();
@@ -265,7 +270,8 @@ impl<'a, D: BlockDevice> Scan<'a, '_, D> {
                 if let (Err(error), Some(since), true) = (&supplied, failing_since, is_urgent)
                     && (is_lack_of_room(error) || pool.clock().now() >= since + OUTAGE)
                 {
-                    // The writes wait as long as in a full pool, so they must not fill their guests' queues either.
+                    // These writes wait as long as they would in a full pool. Report the group as full, so that they do not fill
+                    // their guests' queues.
                     thin::note_waiting(pool, group);
                 }
                 if !supplied? {
@@ -284,7 +290,7 @@ impl<'a, D: BlockDevice> Scan<'a, '_, D> {
         }
     }
 
-    /// Once in a tick: the groups that have less free than at the last one.
+    /// The groups that have less free space than at the last tick. The list is empty if the next tick is not due yet.
     fn shrinking_groups(&self, now: Duration) -> Vec<Uuid> {
         let mut schedule = self.schedule.borrow_mut();
         if now < schedule.next_tick {
@@ -301,7 +307,8 @@ impl<'a, D: BlockDevice> Scan<'a, '_, D> {
         shrinking.map(|(group, _)| *group).collect()
     }
 
-    /// Starts a task, unless it runs or rests, or too many of its kind run.
+    /// Starts a task, unless it is running, the pause after its last run has not ended, or [`AT_ONCE`] tasks of its kind are
+    /// running.
     fn start(&mut self, task: Task, work: impl Future<Output = Result<(), PoolError>> + 'a) {
         let (pool, schedule) = (self.pool, self.schedule);
         if schedule.borrow().not_before.contains_key(&task)

@@ -1,9 +1,9 @@
 //! What the keeper does for the stores of a volume. It runs a saver for each volume that has snapshots, and a filler for each
 //! with an origin. It starts rollbacks, and undoes transfers that have ended early.
 //!
-//! A store follows its volume: it gets as many copies, in the volume's servers and on the devices that the volume may use, and
-//! checksums if the volume has them. It does so after the volume's job has ended, by a job of its own. So a crash in between
-//! loses nothing, and a cancelled job leaves the store alone.
+//! A store follows its volume. It gets the same number of copies, in the volume's servers and on the devices that the volume may
+//! use. It gets checksums if the volume has them. The store changes by a job of its own, after the volume's job has ended. So a
+//! crash between the two jobs loses nothing, and a cancelled job of the volume does not affect the store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,8 +25,8 @@ use crate::copier::Work;
 use crate::task::Key;
 use crate::{attach, filler, rollback, saver};
 
-/// Starts the tasks that the stores of a volume need. `volume` may be one of them. Returns true if they need nothing until
-/// it or they change.
+/// Starts the tasks that the stores of a volume need. `volume` is either that volume or one of its stores. Returns true if
+/// nothing more is needed until the volume or a store changes.
 pub(super) fn scan<'a, D: BlockDevice>(
     pool: &'a Pool<D>,
     computers: &Computers,
@@ -36,14 +36,15 @@ pub(super) fn scan<'a, D: BlockDevice>(
 ) -> bool {
     let owner = match pool.owner_of(volume) {
         Some(owner) => {
-            // The store may have been opened again, or have other copies.
+            // Wake the saver and the filler, because the store may have been reopened, or its copies may have changed.
             owner.wake_layers();
             owner
         }
         None => volume.clone(),
     };
     let (uuid, is_open) = (owner.uuid(), !owner.is_closed());
-    // Before the record is read: a transfer that is completed changes the record first.
+    // Check the transfer before reading the record. A transfer that completes changes the record first, so the record below is
+    // never older than this state.
     let transfer = transfers::watch(pool, &owner, now);
     let is_receiving = transfer != TransferState::None;
     snapshots::rollback_job(pool, &owner);
@@ -130,23 +131,23 @@ pub(super) fn start_layers<'a, D: BlockDevice>(
 /// What is to be done with a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// Nothing needs it.
+    /// The volume no longer needs the store.
     Delete,
-    /// The volume itself is to go, with its stores.
+    /// The volume is incomplete, because its transfer has ended early. It is deleted with its stores.
     DeleteIncomplete,
     /// The volume's transfer must no longer be resumed, so that it can be undone.
     ForgetTransfer,
-    /// It lies on a device that the volume may not use, or has left.
+    /// The store is on a device that the volume may not use, or has left.
     Migrate,
-    /// It may use other devices than the volume.
+    /// The store's list of allowed devices differs from the volume's, but no data has to move.
     TakePlacement,
     AddMirror,
     RemoveMirror,
-    /// Only one of the two has checksums.
+    /// Either the store or the volume has checksums, but not both.
     TakeChecksums,
     /// The map of the zeroed chunks lies on a device that has none of the volume's data.
     MoveBeside,
-    /// It lies in another server than the volume. It gets a copy in the volume's server, and [`Step::RemoveMirror`] follows.
+    /// The store is in another server than the volume. It gets a copy in the volume's server, and [`Step::RemoveMirror`] follows.
     AddBeside,
 }
 
@@ -195,7 +196,9 @@ fn next_step<D: BlockDevice>(owner: &Volume<D>, store: &Volume<D>) -> Option<Ste
     }
 }
 
-/// The devices that a store belongs on; empty for any. The move of a volume without a placement leaves its targets in the store.
+/// The devices that a store should be on. An empty list means any device.
+///
+/// When a volume without a placement moves, the target devices are recorded as the placement of its store.
 fn targets_of<'a>(owner: &'a VolumeRecord, store: &'a VolumeRecord) -> &'a [Uuid] {
     match owner.placement.is_empty() {
         true => &store.placement,
@@ -203,33 +206,35 @@ fn targets_of<'a>(owner: &'a VolumeRecord, store: &'a VolumeRecord) -> &'a [Uuid
     }
 }
 
-/// Whether a store may move towards its volume now.
+/// Whether a store may move to its volume's devices or servers now.
 fn may_move<D: BlockDevice>(owner: &Volume<D>, store: &Volume<D>) -> bool {
     let is_served = owner.fault().is_none() && store.fault().is_none();
     let (owner, store) = (owner.record(), store.record());
     // A job or a repair may still change the devices of either.
     let is_settled =
         |record: &VolumeRecord| record.job.is_none() && record.plexes.iter().all(Plex::is_attached);
-    // After a revert, a map on the volume's disk counts as being as old as the data. One that moved there is not.
+    // A store that may have been reverted stays where it is. A map on the volume's disk is taken to have been reverted together
+    // with the data. That would be wrong for a map that moved there after the revert.
     let is_trusted = store.store.as_ref().is_some_and(|it| !it.went_back);
     is_served && is_trusted && is_settled(&owner) && is_settled(&store)
 }
 
-/// Whether a store has to move to its volume's servers. The volume must not depend on any other.
+/// Whether a store has to move to its volume's servers, so that the volume does not depend on any other server.
 fn is_in_other_server<D: BlockDevice>(
     computers: &Computers,
     owner: &Volume<D>,
     store: &Volume<D>,
 ) -> bool {
     let (own, theirs) = (owner.record(), store.record());
-    // The map of the zeroed chunks has a stricter rule.
+    // The map of the zeroed chunks has a stricter rule, in `has_strayed`.
     theirs.store_kind() != Some(StoreKind::Zeroing)
         && may_move(owner, store)
         && !computers.apart(&own, &theirs).is_empty()
         && !computers.apart(&theirs, &own).is_empty()
 }
 
-/// Whether the map of the zeroed chunks has to move to its volume's devices. The volume must not depend on any other.
+/// Whether the map of the zeroed chunks has to move to its volume's devices, so that the volume does not depend on any other
+/// device.
 fn has_strayed<D: BlockDevice>(owner: &Volume<D>, map: &Volume<D>) -> bool {
     let record = owner.record();
     may_move(owner, map)
@@ -272,7 +277,8 @@ pub(super) fn are_resyncing<D: BlockDevice>(
         })
 }
 
-/// The devices of a volume's attached copies. Those outside its placement are left out, because a store would leave them again.
+/// The devices of a volume's attached copies. Devices outside the volume's placement are left out, because a store that moved
+/// there would have to move again.
 fn own_devices(owner: &VolumeRecord) -> Vec<Uuid> {
     let attached = owner.plexes.iter().filter(|plex| plex.is_attached());
     let mut devices = Vec::from_iter(attached.flat_map(Plex::extents).map(|it| it.device));
@@ -282,7 +288,8 @@ fn own_devices(owner: &VolumeRecord) -> Vec<Uuid> {
     devices
 }
 
-/// Whether a copy of a store lies only on devices that its volume uses now. If it is detached, it is about to return.
+/// Whether a copy of a store is only on devices that have an attached copy of its volume. If such a copy is detached, it is about
+/// to be attached again.
 fn is_beside(plex: &Plex, owner: &VolumeRecord) -> bool {
     plex.extents().all(|extent| {
         owner
@@ -292,7 +299,8 @@ fn is_beside(plex: &Plex, owner: &VolumeRecord) -> bool {
     })
 }
 
-/// The copy of a store that is least like a copy of its volume.
+/// Chooses the copy of a store to remove. It prefers a detached copy, then one in a server without a copy of the volume, and then
+/// one on a device that the volume does not use.
 fn surplus(computers: &Computers, owner: &VolumeRecord, store: &VolumeRecord) -> WhichPlex {
     let apart = computers.apart(store, owner);
     let plexes = store.plexes.iter().enumerate().rev();
@@ -308,7 +316,7 @@ fn surplus(computers: &Computers, owner: &VolumeRecord, store: &VolumeRecord) ->
     })
 }
 
-/// Those of a volume's own devices that take new data. A device that is being emptied does not.
+/// The [`own_devices`] of a volume that accept new data. A device that is being evacuated does not.
 async fn open_devices_of<D: BlockDevice>(
     pool: &Pool<D>,
     owner: &VolumeRecord,
@@ -329,7 +337,7 @@ async fn adjust_store<D: BlockDevice>(
     if step == Step::Migrate
         && let Err(error) = &done
         && match error {
-            // None of its targets is in a server of the volume.
+            // None of the target devices is in a server of the volume.
             PoolError::Job(JobError::Nothing { .. }) => true,
             PoolError::NoSpace { .. }
             | PoolError::TooFewDevices { .. }
@@ -338,7 +346,7 @@ async fn adjust_store<D: BlockDevice>(
             _ => false,
         }
     {
-        // While it waited, it could neither grow nor be repaired on the other devices.
+        // Give the move up. While the store waits for its targets, it can neither grow nor be repaired on the other devices.
         tracing::warn!(store = store.record().name, %error, "a store cannot follow its volume, and stays where it is");
         done = take_step(pool, &owner, &store, Step::TakePlacement).await;
     }
@@ -401,7 +409,7 @@ async fn take_step<D: BlockDevice>(
             if !lacking.is_empty() {
                 let allowed = pool.lock().await.data_devices(&wanted.placement)?;
                 on = computers.beside(lacking, allowed);
-                // Without a device, the job could choose any server.
+                // With an empty list of devices, the job could choose any server.
                 if on.is_empty() {
                     let problem = "no disk in the server of its volume takes new data".into();
                     return Err(PoolError::Computers { problem });
@@ -425,7 +433,8 @@ async fn take_step<D: BlockDevice>(
             block_checksums::set_of(pool, store, wanted.checksums.is_some()).await
         }
         Step::RemoveMirror => {
-            // A volume is left with one copy only by an operator, who gives up the other copy of its store too.
+            // First repair the store's damaged blocks, for which its detached copies may be needed. Skip that if the volume has
+            // only one copy left. Only an operator can cause that, and thereby gives up the other copy of the store too.
             if wanted.plexes.len() > 1 {
                 let absent =
                     Vec::from_iter(volume::damage::absent_copies(&record).map(|it| it.uuid));

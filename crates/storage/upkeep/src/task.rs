@@ -15,7 +15,7 @@ pub(super) enum Key {
     Queue(Uuid),
     /// Ends the job of a volume.
     Finish(Uuid),
-    /// Waits until the older layouts of a volume have drained. Its new plexes count from then on.
+    /// Waits until all I/O that uses an older layout of a volume has ended. Only then do its new plexes count.
     Drain(Uuid),
     /// Stores the checksums of a volume, and clears the idle regions of its log.
     Sweep(Uuid),
@@ -47,17 +47,17 @@ pub(super) enum Key {
     Duplicate(Uuid),
     /// Rolls a volume back to a snapshot.
     Restore(Uuid),
-    /// Lets a store of a volume follow the volume, or deletes it; or deletes a volume whose transfer has ended early.
+    /// Makes a store match its volume, or deletes the store. It also deletes a volume whose transfer has ended early.
     Store(Uuid),
-    /// Reads the snapshot of a view or clone for its clients, and fills the clone.
+    /// Reads the snapshot of a view or clone for guests, and fills a clone or zeroes new space.
     Fill(Uuid),
     /// Computes the missing checksums of a volume.
     Checksums(Uuid),
-    /// Deals with what the checksums of a volume have found.
+    /// Handles the damage that the checksums of a volume have revealed.
     Findings(Uuid),
-    /// Converts the checksums at rest of a volume.
+    /// Converts the "checksums at rest" that an earlier version has stored for a volume.
     ChecksumsAtRest(Uuid),
-    /// Runs the job with this identity that converts a volume, or moves thin volumes.
+    /// Runs the conversion or relocation that has this job ID.
     Move(Uuid),
     /// Empties a sparse slab.
     Empty,

@@ -23,7 +23,7 @@ pub(super) async fn look_after<D: BlockDevice>(pool: &Pool<D>, device: Arc<Devic
     let suspect = trouble_of(pool, uuid).take_error();
     let hung = trouble_of(pool, uuid).hangs();
     if device.is_disconnected() {
-        // It is missing, not broken. Nothing is recorded, and it is taken back when its server answers.
+        // The device is unreachable, not broken. No failure is committed, and it is used again when its server answers.
         let mut known = trouble_of(pool, uuid);
         known.report_failure();
         known.stop_probing();
@@ -35,7 +35,7 @@ pub(super) async fn look_after<D: BlockDevice>(pool: &Pool<D>, device: Arc<Devic
         DeviceHealth::Online => suspect,
     };
     if let Some((cause, reason)) = broken {
-        // Only an open volume knows which of its copies are complete.
+        // Wait until all volumes are open, because only an open volume knows which of its copies are complete.
         opening::ended(pool).await;
         let needing = keeper::needing(pool, uuid);
         if needing.is_empty() {

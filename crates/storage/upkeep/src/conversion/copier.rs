@@ -1,8 +1,8 @@
 //! Copies a volume's data to its new side while guests write to the old one.
 //!
-//! The first round copies everything, and each further round what guests have changed meanwhile. If a round does not halve that,
-//! guests are throttled: the copier takes their new changes at once, and they wait when it falls behind. So the job ends under
-//! any load.
+//! The first round copies everything. Each further round copies the ranges that guests have changed meanwhile. If a round does
+//! not halve the amount that is left, guests are throttled: their new changes form a *backlog* that the copier copies first, and
+//! their writes wait while the backlog is full. So the job ends under any load.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -21,46 +21,46 @@ use volume::damage::{MarksDamage, Salvaged};
 use volume::switch::BACKLOG_BYTES;
 use volume::{Layer, Volume, Writer};
 
-/// How much is taken at a time. The new side is flushed after it.
+/// How many bytes the copier takes from the changed ranges for one batch. The new side is flushed after each batch.
 const BATCH_BYTES: u64 = 256 << 20;
-/// The size of a piece that is not paced, and how many of them are in flight.
+/// Copying that ignores the job's pace uses pieces of this size, and has `PIECES_TOGETHER` of them in flight.
 const PIECE_BYTES: u64 = 1 << 20;
 const PIECES_TOGETHER: usize = 8;
 /// The most bytes that are in flight.
 pub(super) const IN_FLIGHT_BYTES: u64 = PIECES_TOGETHER as u64 * PIECE_BYTES;
-/// The least time that the paced work gets between two backlogs.
+/// While guests are throttled, a paced batch runs for at least this long before a full backlog interrupts it.
 const LEAST_TURN: Duration = Duration::from_millis(5);
 
 /// The side of a volume that is being filled.
 pub(super) struct Target<'a, T> {
     pub(super) layer: &'a T,
-    /// The unit in which it takes space. Units of zeroes are deallocated.
+    /// The unit in which the new side allocates space. A unit that holds only zeroes is deallocated instead of written.
     pub(super) chunk_bytes: u64,
-    /// Whether it makes a range read as zeroes without writing it.
+    /// Whether the new side can make a range read as zeroes without writing it.
     pub(super) deallocates: bool,
-    /// Whether it can take so many more bytes, without the space that is left to guests.
+    /// Whether the new side can store this many more bytes without using the space that is left to guests.
     pub(super) has_room: &'a dyn Fn(u64) -> bool,
 }
 
-/// The position of a conversion. It is kept only in memory: the old side does not record what guests change.
+/// The progress of a conversion. It is kept only in memory, because the changes of guests are not recorded on disk.
 pub(super) struct Copier<'a, D> {
     volume: &'a Volume<D>,
     job: &'a Job,
     clock: Clock,
     unit_bytes: u64,
-    /// Where the round continues.
+    /// The offset in bytes at which the current round continues.
     position: u64,
-    /// What was left when the round began.
+    /// How many bytes were left to copy when the current round began.
     round_bytes: u64,
     is_first_round: bool,
     throttles: bool,
-    /// The progress that is listed. It never falls.
+    /// The progress that the job shows. It never decreases.
     done_bytes: Cell<u64>,
-    /// The ranges of the last step.
+    /// The ranges that the last step took to copy.
     last_taken: Vec<Range<u64>>,
-    /// The incarnation of each device at the last look.
+    /// The incarnation of each device at the last call of [`Copier::follow_devices`].
     incarnations: Incarnations,
-    /// The free slots with which the last step could not continue, and when that was.
+    /// Set if the last step lacked room: the number of free slots, and the time.
     pub(super) lacked_room: Option<(u64, Duration)>,
 }
 
@@ -68,7 +68,7 @@ pub(super) struct Copier<'a, D> {
 pub(super) type Incarnations = BTreeMap<Uuid, u64>;
 
 impl<'a, D: BlockDevice> Copier<'a, D> {
-    /// Begins to note the writes of guests. No switch may be in doubt.
+    /// Begins to track the ranges that guests write. No commit of a switch may have an unknown outcome at this point.
     pub(super) fn begin(
         volume: &'a Volume<D>,
         job: &'a Job,
@@ -93,9 +93,11 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
         }
     }
 
-    /// Call this after each step. A device that has returned since the last call may have lost its cache, although the step's
-    /// flush succeeded. So the step is repeated. If the device `is_only_source` of some data, the old side may have lost writes
-    /// of guests that the new side has, and everything is copied again.
+    /// Call this after each step. A device that has come back online since the last call may have lost its write cache, although
+    /// the step's flush succeeded. So the ranges of the step are copied again.
+    ///
+    /// If `is_only_source` is true for that device, the old side may have lost guests' writes that the new side already has. Then
+    /// the whole volume is copied again.
     pub(super) fn follow_devices(
         &mut self,
         now: Incarnations,
@@ -156,7 +158,8 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
         Ok(())
     }
 
-    /// Copies the rest while writes are held. If more has been changed than guests should wait for, that is left.
+    /// Holds the guests' writes, and copies the remaining changes. The amount is limited, so that guests do not wait long. Any
+    /// changes beyond the limit are left for a later step.
     pub(super) async fn finish(
         &mut self,
         target: &Target<'_, impl Layer + MarksDamage>,
@@ -168,7 +171,7 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
         self.copy_at_once(target, &self.last_taken).await
     }
 
-    /// What guests have changed behind the first round, which has taken everything up to `taken_end`.
+    /// How many bytes guests have changed below `taken_end`. The first round has taken everything up to that offset.
     fn changed_bytes(&self, taken_end: u64) -> u64 {
         self.volume
             .changes()
@@ -177,14 +180,15 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
     }
 
     fn show_done(&self, bytes: u64) {
-        // The last byte is the switch.
+        // The progress stays at least one byte below the total until the switch.
         let size_bytes = self.volume.size_bytes();
         self.done_bytes
             .set(self.done_bytes.get().max(bytes.min(size_bytes - 1)));
         self.job.set_progress(self.done_bytes.get(), size_bytes);
     }
 
-    /// Copies ranges that were taken, durably and without permits. After an error they are put back.
+    /// Copies ranges that were taken from the changes, and flushes the new side. It ignores the job's pace. After an error, the
+    /// ranges count as changed again.
     async fn copy_at_once(
         &self,
         target: &Target<'_, impl Layer + MarksDamage>,
@@ -213,7 +217,7 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
         copied.inspect_err(|_| self.volume.changes().put_back(ranges.iter().cloned()))
     }
 
-    /// Copies ranges that were taken, durably. Returns the offset up to which it has done so.
+    /// Copies a batch at the job's pace, and flushes the new side. Returns the offset up to which the batch is copied.
     async fn copy_paced(
         &self,
         target: &Target<'_, impl Layer + MarksDamage>,
@@ -229,7 +233,7 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
             self.volume.changes().backlog_is_full().await;
         };
         let end = batch.last().map_or(0, |range| range.end);
-        // A piece that finds no room ends the batch, but what was copied before it stays.
+        // A piece that finds no room ends the batch, but the pieces before it still count as copied.
         let without_room = Cell::new(u64::MAX);
         let copy = |piece: Range<u64>| {
             let without_room = &without_room;
@@ -269,7 +273,8 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
         Ok(reached)
     }
 
-    /// Makes the holes among some ranges holes on the new side, if that is quick. Returns what is left to copy.
+    /// Deallocates on the new side the parts of `ranges` that are holes on the old side, if the new side can do that quickly.
+    /// Returns the ranges that are left to copy.
     async fn copy_holes(
         &self,
         target: &Target<'_, impl Layer + MarksDamage>,
@@ -304,7 +309,8 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
         Ok(rest)
     }
 
-    /// Reads from the old side. A damaged block fails it only while a copy is detached, because that copy may have the block.
+    /// Reads from the old side. A damaged block makes the read fail only while a copy is detached, because that copy may have the
+    /// block intact.
     async fn read(&self, bytes: &Range<u64>) -> Result<Salvaged, VolumeError> {
         let old = boxed(Salvaged::read(self.volume.thin(), bytes.clone())).await?;
         old.for_copy(&self.volume.record().name, bytes.start)
@@ -349,7 +355,7 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
     }
 }
 
-/// The job as a writer. It does not wait for a slot, so the pool gives up no snapshot for it.
+/// The job writes like a guest that never waits for a free slot. So a full pool gives up no snapshot for the job.
 const JOB: Writer<'static> = Writer::Guest(&|| false);
 
 /// Cuts a range into pieces of at most `piece_bytes`.

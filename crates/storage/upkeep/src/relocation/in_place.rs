@@ -1,5 +1,7 @@
-//! `add-copy` for a family that has its slabs for itself. It keeps its group, and an ordinary job copies one slab after another.
-//! So only the new copy needs room. A cancellation takes that copy from the slabs again.
+//! `add-copy` for a family whose slabs no other volume uses.
+//!
+//! The family keeps its group, and an ordinary job adds a copy to one slab after another. So only the new copy needs room. A
+//! cancellation removes that copy from the slabs again.
 
 use std::sync::Arc;
 
@@ -110,7 +112,7 @@ async fn drop_added_copy<D: BlockDevice>(
     at: usize,
 ) -> Result<(), PoolError> {
     let going = [record.plexes[at].uuid];
-    // It waits for an absent copy, so no block is given up.
+    // First repair damaged blocks from the copy that is dropped. This waits for an absent copy, so that no block is given up.
     boxed(integrity::rescue(
         pool,
         slab,
@@ -137,7 +139,8 @@ async fn drop_added_copy<D: BlockDevice>(
     plexes.commit(remove).await
 }
 
-/// Takes one slab of a volume's family a step back to `goal`. Returns false if none is left, or if other volumes use them.
+/// Takes one step in undoing a cancelled `add-copy`, on one slab of the volume's family. Returns false if all slabs match `goal`,
+/// or if other volumes use them.
 pub(super) async fn drop_slab_copies<D: BlockDevice>(
     pool: &Pool<D>,
     volume: Uuid,

@@ -9,7 +9,7 @@ use volume_manager::{Pool, PoolError};
 
 use super::POLL;
 
-/// A step has nothing to do if its slab or the slab's job has just gone.
+/// Ignores the error of a step whose slab, or whose slab's job, no longer exists.
 pub(super) fn unless_gone<T>(step: Result<T, PoolError>) -> Result<(), PoolError> {
     match step {
         Err(PoolError::Job(JobError::NoJob { .. }) | PoolError::NoSuchVolume { .. }) => Ok(()),
@@ -17,8 +17,8 @@ pub(super) fn unless_gone<T>(step: Result<T, PoolError>) -> Result<(), PoolError
     }
 }
 
-/// Gives the job of a slab the rate and the pause of the relocation, and shows its progress after `done_bytes`. It fails if that
-/// job is stalled.
+/// Applies the rate and the pause of the relocation `job` to `own`, the job of a slab. The relocation's progress becomes
+/// `done_bytes` plus the progress of `own`. Fails if `own` is stalled, or the slab is not served.
 pub(super) async fn follow<D: BlockDevice>(
     pool: &Pool<D>,
     job: &Job,

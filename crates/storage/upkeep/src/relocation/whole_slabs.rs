@@ -1,4 +1,5 @@
-//! A move to one copy. Moving chunks would leave them only on the new devices, so it copies whole slabs.
+//! A move that ends with a single copy. A chunk that is moved on its own would exist only on the new devices, and be lost if they
+//! fail. So this move copies whole slabs, and keeps their old copies until the end.
 //!
 //! | step | a crash after it leaves |
 //! | --- | --- |

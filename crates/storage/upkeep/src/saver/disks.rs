@@ -1,4 +1,5 @@
-//! Tells a store that is only away from one whose disk is dead. A dead disk costs the snapshots, and an absent one does not.
+//! Distinguishes a store whose disk is temporarily unreachable from one whose disk is dead. Snapshots are given up only for a
+//! dead disk.
 
 use block::BlockDevice;
 use pool_config::Plex;
@@ -9,11 +10,11 @@ use volume_manager::pool::keeper::DeviceView;
 /// The state of the disks that have the current copies of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Disks {
-    /// Those that it needs are in use. They may still hang, or return errors.
+    /// The disks that the store needs are in use. They may still hang, or return errors.
     InUse,
     /// A copy is on a disk that is missing, or whose server does not answer.
     Away,
-    /// It needs a disk that has failed, or that an operator has failed.
+    /// The store needs a disk that has failed, or that an operator has failed.
     Dead,
 }
 
