@@ -67,17 +67,17 @@ const SCENARIOS: &[Scenario] = &[
     ),
     (
         "takeover-fence-scsi",
-        "Pacemaker with fence_scsi, while heads take over from each other",
+        "Pacemaker with fence_scsi, while servers take over from each other",
         |cluster| pacemaker::run(cluster, Agent::Scsi),
     ),
     (
         "takeover-fence-ringfence",
-        "Pacemaker with fence_ringfence, while heads take over from each other",
+        "Pacemaker with fence_ringfence, while servers take over from each other",
         |cluster| pacemaker::run(cluster, Agent::Ringfence),
     ),
     (
         "takeover-node",
-        "ringfence node alone, while heads take over from each other",
+        "ringfence node alone, while servers take over from each other",
         node::run,
     ),
     (

@@ -222,7 +222,7 @@ impl Storage {
                 let place = Place::new(volume, &map, |device| PathBuf::from(device))?;
                 place.through(|device| {
                     let name = device.to_str().context("a name")?;
-                    let (daemon, disk) = servers.below(name).context("a device of the heads")?;
+                    let (daemon, disk) = servers.below(name).context("a device of the servers")?;
                     let map = daemon.cli_json(&["volume", "map", disk])?;
                     let folder = daemon.state().with_file_name("");
                     Place::new(disk, &map, |device| folder.join(format!("{device}.img")))

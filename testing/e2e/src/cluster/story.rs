@@ -142,7 +142,7 @@ fn strike(cluster: &mut Cluster, software: &impl Software, loser: usize, fate: F
     }
     cluster.say(&format!("{name}: {fate:?}"));
     if cluster.storage.lose_server()? {
-        cluster.say("the head that served has died, and the other one has taken over");
+        cluster.say("the active server has died, and the other one has taken over");
     }
     let mut witnessed = Vec::new();
     for &survivor in &survivors {
@@ -214,14 +214,14 @@ fn prove(
         let sight = cluster.watch.sight(&disk.volume, loser + 1);
         let sight = sight.with_context(|| {
             format!(
-                "the head has not told that {name} lost its access to {}",
+                "the server has not told that {name} lost its access to {}",
                 disk.volume
             )
         })?;
         let then = records::check_area(&sight.area, loser + 1)?;
         ensure!(
             sight.area == area,
-            "{name} wrote to {} after the head had fenced it: record {then} was its last then",
+            "{name} wrote to {} after the server had fenced it: record {then} was its last then",
             disk.volume
         );
         let ms = sight.delay.as_secs_f64() * 1000.0;
@@ -250,7 +250,7 @@ fn prove(
             );
         }
         words.push(format!(
-            "{} {last} (seen {ms:.1} ms after the head's event)",
+            "{} {last} (seen {ms:.1} ms after the server's event)",
             disk.volume
         ));
     }

@@ -188,7 +188,7 @@ fn as_before(lab: &Lab, before: &Value, luns: &[Lun], when: &str) -> Result<()> 
         Ok(head.freeze())
     };
     let first = beat(&mut a)?;
-    until("the head goes on writing to the mailbox", || {
+    until("the server continues to write to the mailbox", || {
         Ok(beat(&mut a)? != first)
     })
 }

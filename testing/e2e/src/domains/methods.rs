@@ -71,7 +71,7 @@ fn mailbox(lab: &Lab, b: &mut Node) -> Result<()> {
     let mailbox = super::lab::lun(&shown["mailbox"]["lun"])?;
     let slot = lab.shown("pair", "b")?["slot"].as_u64().context("a slot")?;
     b.session.clear_unit_attentions(mailbox)?;
-    until("the head has written to the mailbox", || {
+    until("the server has written to the mailbox", || {
         let head = b.session.read(mailbox, 0, 8, 512)?;
         Ok(head.starts_with(b"RINGFMB"))
     })?;

@@ -108,7 +108,7 @@ pub(super) fn run(context: &Context) -> Result<()> {
     let done = scenes(&lab, &agent, &mut arbiter, arbiter_api);
     done.with_context(|| {
         format!(
-            "the head said:\n{}\nthe arbiter:\n{}",
+            "the server said:\n{}\nthe arbiter:\n{}",
             lab.daemon.log_tail(),
             arbiter.log_tail()
         )
@@ -228,7 +228,7 @@ fn stonith(lab: &Lab, agent: &Agent) -> Result<()> {
             .is_some_and(|proven| proven.starts_with("stonith:")),
         "{done}"
     );
-    ensure!(!power.exists(), "the machine is on");
+    ensure!(!power.exists(), "the computer is on");
     let events = lab.daemon.cli_ok(&["events", "--json"])?;
     ensure!(events.contains("says that it is off"), "{events}");
     Ok(())

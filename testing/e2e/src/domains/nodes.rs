@@ -173,7 +173,7 @@ fn fenced(lab: &Lab, cluster: &mut Cluster) -> Result<()> {
         "na and nb write"
     );
     let is_fenced = || -> Result<bool> { Ok(lab.shown("net", "nc")?["fence"].is_object()) };
-    ensure!(is_fenced()?, "the head knows");
+    ensure!(is_fenced()?, "the server knows");
     cluster.kill(2)?;
     cluster.start(2)?;
     cluster.wait("the same boot of nc stays out", |cluster| {

@@ -104,7 +104,7 @@ fn operate(context: &Context, tour: &Tour) -> Result<String> {
     let there = start("site-b")?;
     replicas::two_sites(&start("site-a")?, &there, tour).context("replication")?;
     drop(there);
-    shared_disks::look(context, tour).context("heads")?;
+    shared_disks::look(context, tour).context("shared disks")?;
     shared_disks::grow(context, tour).context("servers")?;
     // The browser also reports each request that finds no daemon, that is refused on purpose, or that comes just
     // after a deletion. A malformed one is a fault.

@@ -111,11 +111,11 @@ impl fmt::Display for Fault {
             }
             Fault::Cut(one, other) => write!(f, "cut between {one} and {other}"),
             Fault::OneWay(from, to) => write!(f, "one-way cut from {from} to {to}"),
-            Fault::ServerCutOff => f.write_str("head cut off"),
+            Fault::ServerCutOff => f.write_str("active server cut off"),
             Fault::Stall => f.write_str("link stalls"),
             Fault::SecondLink => f.write_str("one of two links fails"),
-            Fault::Switch => f.write_str("head switch"),
-            Fault::SwitchWithoutWitness => f.write_str("head switch without the witness"),
+            Fault::Switch => f.write_str("server switch"),
+            Fault::SwitchWithoutWitness => f.write_str("server switch without the witness"),
             Fault::CommandsOnStandby => f.write_str("commands on the standby"),
             Fault::Snapshot => f.write_str("snapshots and their copies through three failovers"),
             Fault::Conversion => f.write_str("conversions through a failover"),
@@ -124,7 +124,7 @@ impl fmt::Display for Fault {
             Fault::Swap(role, Swap::Blank) => write!(f, "swap for blank disks ({role})"),
             Fault::Swap(role, Swap::Foreign) => write!(f, "swap for foreign disks ({role})"),
             Fault::ShutdownDuringResync => f.write_str("shutdown during a resync"),
-            Fault::Handover => f.write_str("handover by a stale head"),
+            Fault::Handover => f.write_str("handover by a stale server"),
             Fault::Replace(role) => write!(f, "{role} replaced"),
         }
     }

@@ -46,7 +46,7 @@ impl LabRole {
 
 impl std::fmt::Display for LabRole {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(["head", "standby", "witness"][*self as usize])
+        f.write_str(["active server", "standby", "witness"][*self as usize])
     }
 }
 
@@ -192,7 +192,7 @@ impl Lab {
     pub fn spare(&self) -> Result<usize> {
         let is_spare =
             |computer: &usize| !self.servers.contains(computer) && *computer != self.witness;
-        (0..NAMES.len()).find(is_spare).context("a spare machine")
+        (0..NAMES.len()).find(is_spare).context("a spare computer")
     }
 
     /// What `health` reports on a computer.
@@ -277,7 +277,7 @@ impl Lab {
         };
         ensure!(
             items(&listed).count() == 3 && items(&listed).all(is_well),
-            "health is OK, but the machines are {listed}"
+            "health is OK, but the computers are {listed}"
         );
         let volumes = self.computers[active].cli_json(&["volume", "list"])?;
         ensure!(
@@ -316,7 +316,7 @@ impl Lab {
             let keys = &volume["keys_on"];
             ensure!(
                 items(keys).count() == 3 && computers_of(keys).len() == 3,
-                "the keys are not on three machines: {volume}"
+                "the keys are not on three computers: {volume}"
             );
         }
         Ok(())

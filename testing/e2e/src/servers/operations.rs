@@ -52,7 +52,7 @@ impl Trial {
         }
         let (on, since) = (*self.random.one_of(&self.lab.servers), Timestamp::now());
         self.lab.computers[on].cli_ok(&["head", "switch", NAMES[roles.standby]])?;
-        eventually("the old head to stand by", || {
+        eventually("the old server to stand by", || {
             ensure!(!self.lab.serves(roles.active)?, "it serves");
             Ok(())
         })?;
@@ -128,7 +128,7 @@ impl Trial {
         let shown = active.cli_json(&["volume", "show", "extra"])?;
         ensure!(
             shown["uuid"] == created["uuid"],
-            "{created} was created, and the head has {shown}"
+            "{created} was created, and the server has {shown}"
         );
         self.lab.check_placement(roles)?;
         standby.cli_ok(&["volume", "delete", "extra", "--yes"])?;
@@ -136,7 +136,7 @@ impl Trial {
         let (there, here) = (active.cli_finish(&show)?, standby.cli_finish(&show)?);
         ensure!(
             there.code != 0 && here.code == there.code,
-            "for a deleted volume, the head says {} and the standby {}",
+            "for a deleted volume, the server says {} and the standby {}",
             there.text(),
             here.text()
         );
@@ -201,13 +201,13 @@ impl Lab {
 
     /// A computer that was removed reports that, forgets the pool, and is shut down. It keeps its state directory.
     fn leave(&mut self, computer: usize) -> Result<()> {
-        eventually("the removed machine to notice", || {
+        eventually("the removed computer to notice", || {
             let health = self.health(computer)?;
             ensure!(health.to_string().contains("server leave"), "{health}");
             Ok(())
         })?;
         self.computers[computer].cli_ok(&["pool", "leave"])?;
-        eventually("the removed machine to have no pool", || {
+        eventually("the removed computer to have no pool", || {
             let devices = self.computers[computer].cli_json(&["device", "list"])?;
             ensure!(items(&devices).count() == 0, "{devices}");
             Ok(())

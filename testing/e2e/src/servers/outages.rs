@@ -82,7 +82,7 @@ impl Trial {
             .into_iter()
             .filter(|server| down.iter().all(|(computer, _)| computer != server))
         {
-            eventually("the last machine to stop serving", || {
+            eventually("the last computer to stop serving", || {
                 ensure!(!self.lab.serves(server)?, "{} serves alone", NAMES[server]);
                 Ok(())
             })?;
@@ -177,7 +177,7 @@ impl Trial {
             ensure!(tries < PAUSES, "the resync always ends before it is paused");
             tries += 1;
         }
-        eventually("the head to be the source of a resync", || {
+        eventually("the server to be the source of a resync", || {
             let listed = self.lab.computers[active].cli_json(&["machine", "list"])?;
             let source = items(&listed).find(|it| it["resync_source"] == true);
             ensure!(
@@ -188,17 +188,17 @@ impl Trial {
         })?;
         let since = Timestamp::now();
         self.lab.computers[active].signal(Signal::TERM)?;
-        eventually("the head to say that it waits", || {
+        eventually("the server to say that it waits", || {
             self.lab.computers[active].check_running()?;
             let said = self.lab.times_of("shutdown-waits", since)?;
             ensure!(!said.is_empty(), "no such event");
             Ok(())
         })?;
         sleep(TAKEOVER);
-        ensure!(self.lab.serves(active)?, "the head has not waited");
+        ensure!(self.lab.serves(active)?, "the server has not waited");
         self.continues()?;
         self.lab.computers[active].cli_ok(&["job", "resume", "ledger"])?;
-        eventually("the head to end", || {
+        eventually("the server to end", || {
             let ended = self.lab.computers[active].check_running().err();
             ended.context("it still runs")
         })?;

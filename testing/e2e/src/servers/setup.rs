@@ -177,7 +177,7 @@ impl Lab {
             "the keys were {before:?} and are {after:?}"
         );
         Ok(format!(
-            "a single server: pause {} while machines join, {} during pool protect",
+            "a single server: pause {} while computers join, {} during pool protect",
             seconds(joining),
             seconds(protecting)
         ))

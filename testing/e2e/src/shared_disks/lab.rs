@@ -210,7 +210,7 @@ impl Lab {
     pub fn ask(&self, server: usize) -> Result<Said> {
         let health = self.servers[server].health()?;
         let list = self.servers[server].cli_json(&["head", "list"])?;
-        let listed = list.as_array().context("a list of heads")?;
+        let listed = list.as_array().context("a list of servers")?;
         let serving = listed.iter().find(|server| server["serving"] == true);
         Ok(Said {
             level: health["level"].as_str().context("a level")?.to_owned(),
@@ -245,7 +245,7 @@ impl Lab {
         self.wait_until(A, "OK and automatic", is_well)?;
         self.wait_until(B, "OK and automatic", is_well)?
             .serving
-            .context("a serving head")
+            .context("an active server")
     }
 
     /// The ends of the servers' logs.

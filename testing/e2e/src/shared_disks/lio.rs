@@ -60,7 +60,7 @@ impl LioLuns {
             let mut other = Guest::log_in(portal, Lio::NAME, 0)?;
             other.ask(|session, lun| session.register_and_ignore(lun, KEY, true))?;
             other.ask(|session, lun| session.clear(lun, KEY))?;
-            wait_for("a head to reserve the LUN", patience, || {
+            wait_for("a server to reserve the LUN", patience, || {
                 other.ask(Session::read_reservation).ok()?.1.map(drop)
             })
         });
@@ -89,7 +89,7 @@ impl LioLuns {
         let joined = clone.cli_finish(&[&["pool", "join"], &disks[..]].concat())?;
         ensure!(
             joined.code != 0 && joined.text().contains("initiator name"),
-            "a head with the initiator name of another one should be refused; 'pool join' exited with {}: {}",
+            "a server with the initiator name of another one should be refused; 'pool join' exited with {}: {}",
             joined.code,
             joined.text()
         );

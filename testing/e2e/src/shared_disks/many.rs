@@ -55,7 +55,7 @@ pub fn run(context: &Context) -> Result<String> {
         let count = listed.as_array().map_or(0, Vec::len);
         ensure!(count == VOLUMES, "{count} volumes are there");
         cluster.servers[dead].start()?;
-        wait_for("both heads", PATIENCE, || cluster.serving())?;
+        wait_for("both servers", PATIENCE, || cluster.serving())?;
     }
     times.sort();
     let seconds = |time: &Duration| time.as_secs_f32();
@@ -87,6 +87,6 @@ fn first_answer(portal: SocketAddr) -> Result<SystemTime> {
 fn decided(log: &str) -> Result<SystemTime> {
     let line = log.lines().rfind(|line| line.contains(DECIDED));
     let time = line.and_then(|line| line.split_whitespace().next());
-    let time: Timestamp = time.context("the head has not decided")?.parse()?;
+    let time: Timestamp = time.context("the server has not decided")?.parse()?;
     Ok(time.into())
 }

@@ -28,7 +28,7 @@ pub fn run(context: &Context) -> Result<String> {
     drop(lab);
     let mut lab = Lab::without_pool(context.ringfence()?, &folder, "tgt")?;
     on_tgt(&mut lab).with_context(|| lab.logs())?;
-    Ok("addresses in use, a cloned machine, a carrier that returns, LUNs of tgt".to_owned())
+    Ok("addresses in use, a cloned computer, a carrier that returns, LUNs of tgt".to_owned())
 }
 
 fn refused(daemon: &Daemon, arguments: &[&str], words: &str) -> Result<()> {
@@ -69,7 +69,7 @@ fn addresses(lab: &mut Lab) -> Result<()> {
     let route = run_command(&mut command("ip", route))?;
     ensure!(
         route.contains("src fd79::11 "),
-        "the head's connections go {route}"
+        "the server's connections go {route}"
     );
     lab.portals.push(SocketAddr::from((POOL_ADDRESS_6, 3260)));
     lab.use_volumes()
@@ -104,7 +104,7 @@ fn late_carrier(lab: &mut Lab) -> Result<()> {
         })?;
     }
     lab.network.plug(NAMES[B], &["front"], true)?;
-    lab.wait_until(B, "head b to serve", |said| said.serving == Some(B))?;
+    lab.wait_until(B, "server b to serve", |said| said.serving == Some(B))?;
     lab.use_volumes()
 }
 

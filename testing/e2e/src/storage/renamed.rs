@@ -89,11 +89,11 @@ pub fn run(context: &Context) -> Result<String> {
     let paths: Vec<String> = disks.iter().map(|disk| text(disk.path())).collect();
     let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
     server.cli(&[&["pool", "join"], &paths[..]].concat())?;
-    all_claimed(&disks).context("the head that has joined")?;
+    all_claimed(&disks).context("the server that has joined")?;
     server.daemon.terminate()?;
     disks = renamed(&files, disks)?;
     server.daemon.start()?;
-    all_claimed(&disks).context("the head after all names have changed")?;
+    all_claimed(&disks).context("the server after all names have changed")?;
     server.daemon.terminate()?;
     Ok("found by their labels; a copy is refused; blkid sees them".to_owned())
 }

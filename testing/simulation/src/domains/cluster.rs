@@ -133,7 +133,7 @@ impl World {
             group: names(group | 1 << at),
             epoch: self.servers[to].area.epoch,
         };
-        self.trace(|| format!("head {to}: {claim:?}"));
+        self.trace(|| format!("server {to}: {claim:?}"));
         if self.old_claims.len() < 64 {
             self.old_claims.push(claim.clone());
         }
@@ -145,7 +145,7 @@ impl World {
         if self.members[at].servers[to] == Standing::Lost {
             return;
         }
-        self.trace(|| format!("{} has lost at head {to}", NAMES[at]));
+        self.trace(|| format!("{} has lost at server {to}", NAMES[at]));
         self.members[at].servers[to] = Standing::Lost;
         let delay_ms = self.random.within(500..=8_000);
         self.push(delay_ms, Event::Boot(at));
@@ -236,7 +236,7 @@ impl World {
                     if unfenced & everybody != 0 {
                         let waiting = names(unfenced & everybody);
                         return Some(format!(
-                            "{waiting:?} wait at head {at}, and nobody has a key"
+                            "{waiting:?} wait at server {at}, and nobody has a key"
                         ));
                     }
                 }
@@ -245,7 +245,7 @@ impl World {
                         one & (1 << member) != 0 && !self.members[*member].is_active(at)
                     }) {
                         return Some(format!(
-                            "{} does not go on at head {at}, and nobody is against it: {:?}",
+                            "{} does not go on at server {at}, and nobody is against it: {:?}",
                             NAMES[member], self.members[member].servers[at]
                         ));
                     }
@@ -253,7 +253,7 @@ impl World {
                 several => {
                     if let Some(winner) = self.would_win(at, several) {
                         return Some(format!(
-                            "{:?} has more than half at head {at} and has not won against {several:?}",
+                            "{:?} has more than half at server {at} and has not won against {several:?}",
                             names(winner)
                         ));
                     }

@@ -192,7 +192,7 @@ impl World {
                 Output::Hook(
                     fencing::node::Hook::Lost { .. } | fencing::node::Hook::Fenced { .. },
                 ) => {
-                    self.trace(|| format!("{} has lost at head {to}", NAMES[at]));
+                    self.trace(|| format!("{} has lost at server {to}", NAMES[at]));
                     self.members[at].servers[to] = Standing::Lost;
                     let delay_ms = self.random.within(500..=8_000);
                     self.push(delay_ms, Event::Boot(at));

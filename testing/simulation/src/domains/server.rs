@@ -164,7 +164,7 @@ impl World {
     fn carry_out(&mut self, at: usize) {
         while let Some(action) = self.servers[at].coordinator.poll() {
             self.steps += 1;
-            self.trace(|| format!("head {at}: {action:?}"));
+            self.trace(|| format!("server {at}: {action:?}"));
             let server = &mut self.servers[at];
             demand(
                 server

@@ -56,7 +56,7 @@ impl World {
             9 => self.members[member].clock_ms += self.random.within(100..=20_000),
             10 | 11 => {
                 if self.servers[server].up {
-                    self.trace(|| format!("head {server} crashes"));
+                    self.trace(|| format!("server {server} crashes"));
                     self.crash_server(server);
                     let delay_ms = self.random.within(100..=6_000);
                     self.push(delay_ms, Event::Start { server });

@@ -276,7 +276,7 @@ impl World {
                 life,
                 input,
             } if self.lives(server, life) => {
-                self.trace(|| format!("head {server} hears {input:?}"));
+                self.trace(|| format!("server {server} hears {input:?}"));
                 self.give(server, *input);
             }
             Event::RevokeVolume {

@@ -292,7 +292,7 @@ fn they_work_on_every_server_and_a_removed_token_on_none() {
     // The first server returns with files that still have the token.
     b.daemon.json(&["token", "remove", "removed"]);
     a.restart();
-    wait_until("the returned head accepts tokens", || {
+    wait_until("the returned server accepts tokens", || {
         assert_ne!(status(&a.http, &removed), 200);
         status(&a.http, &kept) == 200
     });

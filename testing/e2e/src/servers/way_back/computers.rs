@@ -43,7 +43,7 @@ pub fn reinstalled_server(scene: &mut Scene) -> Result<()> {
         |computer: usize| std::fs::read(scene.lab.computers[computer].state().join("fence"));
     ensure!(
         fence(A)? == fence(B)?,
-        "the new fence does not have the serving head's ballot"
+        "the new fence does not have the active server's ballot"
     );
     std::fs::rename(&away, &disk)?;
     scene.read()?;
@@ -182,7 +182,7 @@ pub fn new_addresses_on_witness(scene: &mut Scene) -> Result<()> {
         )?;
         command_in(&said, "health")?;
     }
-    let active = eventually("a serving head", || {
+    let active = eventually("an active server", || {
         let serves = |server: &usize| scene.lab.serves(*server).unwrap_or(false);
         [A, B].into_iter().find(serves).context("none serves")
     })?;

@@ -45,7 +45,7 @@ pub fn two_lost(scene: &mut Scene) -> Result<()> {
     }
     ensure!(
         !scene.lab.serves(A)?,
-        "the lost machines serve the pool a second time"
+        "the lost computers serve the pool a second time"
     );
     scene.read()?;
     eventually("the removed server to refuse commands as such", || {
@@ -53,7 +53,7 @@ pub fn two_lost(scene: &mut Scene) -> Result<()> {
     })?;
     for computer in [A, C] {
         scene.follow(computer, "server leave")?;
-        eventually("a machine without a pool", || {
+        eventually("a computer without a pool", || {
             scene.run(computer, &["device", "list"])
         })?;
     }

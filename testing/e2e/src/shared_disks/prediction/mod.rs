@@ -268,7 +268,7 @@ fn predict(lab: &mut Lab, faults: &[Fault], expect: Expect) -> Result<bool> {
 
 /// Server b serves every volume without anybody's help; gives what it says then.
 fn handed_over(lab: &mut Lab, faults: &[Fault]) -> Result<Said> {
-    lab.wait_until(B, "head b to serve", |said| said.serving == Some(B))?;
+    lab.wait_until(B, "server b to serve", |said| said.serving == Some(B))?;
     lab.use_volumes()?;
     if faults == [Cable(A, "front")] {
         let events = lab.servers[A].cli_ok(&["events", "--json"])?;

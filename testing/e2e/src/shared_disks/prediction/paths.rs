@@ -68,7 +68,7 @@ fn serving_computer(server: &Ringfence) -> Result<Value> {
     let mut all = computers.as_array().into_iter().flatten();
     all.find(|it| it["serving"] == true)
         .cloned()
-        .context("a serving machine")
+        .context("an active server")
 }
 
 /// A guest is logged in at the first server's own address.
@@ -305,7 +305,7 @@ pub fn export_and_import(context: &Context, name: &str) -> Result<()> {
         lab.servers[A].cli_ok(&["pool", "export", "--force"])?;
         ensure!(
             !has_pool_address(&lab.network, A)?,
-            "the old machine keeps the address"
+            "the old server keeps the address"
         );
         ensure!(lab.servers[A].cli_json(&["pool", "address", "list"])? == Value::Array(Vec::new()));
         lab.servers[B].cli_ok(&import)?;
@@ -326,7 +326,7 @@ pub fn export_and_import(context: &Context, name: &str) -> Result<()> {
         until_health(&lab.servers[A], "has the pool address", true)?;
         ensure!(
             !has_pool_address(&lab.network, A)?,
-            "both machines have the address"
+            "both servers have the address"
         );
         lab.servers[A].cli_ok(&["pool", "address", "add", &address, "--force"])?;
         stray("del")?;

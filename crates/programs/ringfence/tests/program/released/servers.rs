@@ -24,7 +24,7 @@ fn in_namespaces() {
     });
     let is_ready =
         |computer: &Value| computer["survives_loss"] == true && computer["state"] == "online";
-    let listed = wait_for("a pool that survives the loss of each machine", || {
+    let listed = wait_for("a pool that survives the loss of each computer", || {
         let listed = computers[0].cli_json(&["machine", "list"]).ok()?;
         let volume = computers[0].cli_json(&["volume", "show", "shared"]).ok()?;
         (listed.as_array()?.iter().all(is_ready) && volume["health"] == "good").then_some(listed)
