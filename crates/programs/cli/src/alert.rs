@@ -67,7 +67,7 @@ pub struct AddArgs {
     #[arg(long, conflicts_with = "command")]
     pub format: Option<Format>,
     /// Send this body, or the one in @FILE, to a receiver that has no format. {{text}} in it is replaced by the message, escaped
-    /// for the type of the body. Also: {{state}}, {{level}}, {{priority}}, {{computer}}, {{id}}, {{what}}, {{advice}}
+    /// for the type of the body. Also: {{state}}, {{level}}, {{priority}}, {{machine}}, {{id}}, {{what}}, {{advice}}
     #[arg(long, value_name = "BODY", conflicts_with_all = ["command", "format"])]
     pub template: Option<String>,
     /// Send this header ('Name: value'), or the headers in @FILE, one per line; may be repeated

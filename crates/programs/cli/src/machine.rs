@@ -51,7 +51,7 @@ fn link(text: &str) -> Result<SocketAddr, String> {
     })
 }
 
-/// Carries a computer command out.
+/// Carries out a command of the group `machine`.
 pub fn run(context: &Context, command: &MachineCommand) -> Result<(), Failure> {
     if let MachineCommand::Address(AddressArgs { name, links }) = command {
         context.ask(commands::MachineAddress {

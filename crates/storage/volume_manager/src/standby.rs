@@ -1,8 +1,8 @@
 //! What a standby sees of the active server, and when it takes over.
 //!
 //! [`Watch`] is a pure state machine. Its input is the marks on the devices with their times, and it decides when to take the
-//! pool over. It only avoids disturbing a working server. A takeover is safe because it first takes the devices (see `heads` in
-//! [servers](crate::pool::servers)).
+//! pool over. It only avoids disturbing a working server. A takeover is safe because it first takes the devices (see `takeover`
+//! in [servers](crate::pool::servers)).
 //!
 //! | a device shows | it is free |
 //! | --- | --- |

@@ -153,7 +153,7 @@ impl Guests {
         !self.is_finishing.get() && future::poll_once(world.continues()).await == Some(true)
     }
 
-    /// Gives the victim's writes a server start. The caller then sends the fence.
+    /// Gives the victim's writes a head start. The caller then sends the fence.
     async fn announce_fence(&self, random: &mut Random) {
         let longest = *random.one_of(&[300, 3000, 10_000]);
         sleep(Duration::from_micros(random.below(longest))).await;

@@ -228,7 +228,7 @@ impl Lab {
         serves.with_context(|| format!("its problems are {:?}", self.problems(computer)))
     }
 
-    /// Waits until the serving server `head` reports a computer as unreachable, and its health is not OK.
+    /// Waits until the server `active` reports a computer as unreachable, and its health is not OK.
     pub fn wait_until_missed(&self, active: usize, computer: usize) -> Result<()> {
         eventually(
             &format!("{} to miss {}", NAMES[active], NAMES[computer]),

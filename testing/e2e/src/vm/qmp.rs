@@ -1,4 +1,4 @@
-//! QEMU's computer protocol: one command at a time, each over a connection of its own.
+//! The QEMU Machine Protocol: one command at a time, each over a connection of its own.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;

@@ -128,7 +128,7 @@ pub struct World {
     pub quorum_up: bool,
     /// `links[from][to]`: heartbeats get through.
     pub links: Vec<Vec<bool>>,
-    /// `reach[member][head]`: storage requests get through.
+    /// `reach[member][server]`: storage requests get through.
     pub reach: Vec<Vec<bool>>,
     /// Things go wrong.
     pub chaos: bool,

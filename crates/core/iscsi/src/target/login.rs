@@ -1,4 +1,4 @@
-//! The login phase (RFC 7143 6.3, 11.12, 11.13): a pure computer from Login Request to answer.
+//! The login phase (RFC 7143 6.3, 11.12, 11.13): a pure state machine from Login Request to answer.
 
 use super::config::{ChapConfig, Config};
 use super::event::LoginRequest;

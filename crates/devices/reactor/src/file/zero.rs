@@ -80,7 +80,7 @@ pub(super) async fn probe(device: &FileDevice) -> io::Result<()> {
     if !device.is_probed.load(Ordering::Relaxed) {
         core()?;
         let fd = device.file.hold()?;
-        // The file may have grown since it was opened, and another head may use the new space.
+        // The file may have grown since it was opened, and another server may use the new space.
         let end = device
             .threads
             .run_if_wanted(move || seek(&*fd, SeekFrom::End(0)));

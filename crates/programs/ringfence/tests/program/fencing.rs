@@ -1,5 +1,5 @@
-//! Promise 1 over TCP: several initiators on several reactors write what they can while they are fenced. What has
-//! landed is looked up in the file that backs the volume. The same test runs for each pair of transports.
+//! A fence is complete before it is acknowledged, over TCP: several initiators on several reactors write what they can while they
+//! are fenced. What has landed is looked up in the file that backs the volume. The same test runs for each pair of transports.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;

@@ -1,4 +1,4 @@
-//! A member without any other way to the head races, is answered and comes back through the mailbox alone.
+//! A member without any other way to the server races, is answered and comes back through the mailbox alone.
 
 use bytes::Bytes;
 use fencing::SlotSet;
@@ -79,7 +79,7 @@ impl Member {
         Some(read.payload)
     }
 
-    /// Waits until the head says what `look` finds.
+    /// Waits until the server says what `look` finds.
     fn hears<T>(&mut self, what: &str, look: impl Fn(&ServerArea) -> Option<T>) -> T {
         wait_for(what, || self.head().as_ref().and_then(&look))
     }

@@ -240,7 +240,7 @@ impl Mailbox {
         }
         let mut area = {
             let observed = self.running.observed.lock();
-            post::head_area(domain, &registered, &observed)
+            post::server_area(domain, &registered, &observed)
         };
         area.incarnation = self.incarnation;
         area.directory_sequence = sequences.directory;

@@ -1,4 +1,4 @@
-//! The table against the standards' words, the computer and the documentation.
+//! The table against the standards' words, the state machine and the documentation.
 
 use std::fmt::Write as _;
 

@@ -22,7 +22,7 @@ fn slots<'a>(domain: &Domain, names: impl IntoIterator<Item = &'a String>) -> Sl
 }
 
 /// Builds the server's area of the mailbox. The caller fills in `incarnation`, `beat` and `directory_sequence`.
-pub(super) fn head_area(
+pub(super) fn server_area(
     domain: &Domain,
     registered: &BTreeSet<String>,
     observed: &Observed,

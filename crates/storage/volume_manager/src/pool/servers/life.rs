@@ -12,7 +12,7 @@
 //! separate tasks because they may wait for a flush.
 //!
 //! **Shared pools.** When several servers share the devices, another takes over when this one dies: see
-//! `heads`. The mark is no lock for them, so a device is [taken](BlockDevice::take) before it is read.
+//! `takeover`. The mark is no lock for them, so a device is [taken](BlockDevice::take) before it is read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
