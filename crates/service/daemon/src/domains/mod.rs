@@ -24,7 +24,7 @@ mod volumes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::{Arc, OnceLock, mpsc};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use api::events::domain::DomainEvent;
@@ -38,7 +38,6 @@ use logical_unit::{FenceDone, FenceError, FenceOrder, Target, UnitPolicy};
 use parking_lot::RwLock;
 use portals::Service;
 use reactor::Handle;
-use running::Item;
 pub use running::Running;
 use uuid::Uuid;
 use volume_manager::config::{DocumentKind, DocumentRecord};
@@ -194,12 +193,7 @@ impl Domains {
 
     /// Like [`Domains::stop`], but the domain stays in the table. [`Domains::take_up`] starts its task again.
     pub fn rest(&self, running: &Arc<Running>, force: bool) -> bool {
-        if running.has_ended() {
-            return true;
-        }
-        let (answer, stopped) = mpsc::channel();
-        running.give(Item::Stop { force, answer });
-        stopped.recv_timeout(STOP_PATIENCE).unwrap_or(false)
+        running.has_ended() || running.stop(force, STOP_PATIENCE)
     }
 
     /// Restarts a domain whose task has ended, from its current document. Retries while the configuration cannot be read; the

@@ -188,7 +188,7 @@ pub(super) fn cut_off(domain: &Domain) -> BTreeSet<&str> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use fencing::{DomainState, FenceCause, Prefer, Secret};
 
     use super::*;
@@ -204,7 +204,7 @@ mod tests {
         }
     }
 
-    fn domain() -> Domain {
+    pub(in crate::domains) fn domain() -> Domain {
         let mut domain = Domain {
             uuid: Uuid::from_u128(1),
             name: "web".into(),

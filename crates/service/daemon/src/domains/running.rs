@@ -178,6 +178,20 @@ impl Running {
         self.give(Item::Input(input));
     }
 
+    /// Asks the task to end, and returns whether it has. A request that the task has not taken within `patience` is withdrawn.
+    /// Otherwise the task would end later, and nobody would start it again.
+    pub(super) fn stop(&self, force: bool, patience: Duration) -> bool {
+        let (answer, stopped) = mpsc::channel();
+        self.give(Item::Stop { force, answer });
+        stopped.recv_timeout(patience).unwrap_or_else(|_| {
+            self.inbox
+                .lock()
+                .retain(|item| !matches!(item, Item::Stop { .. }));
+            // Either the request is gone with its sender, or the task has just taken it and answers at once.
+            stopped.recv().unwrap_or(false)
+        })
+    }
+
     pub(super) fn take(&self) -> Option<Item> {
         self.inbox.lock().pop_front()
     }
@@ -297,5 +311,19 @@ impl Following {
             }
         }
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stop_that_the_task_is_too_late_for_is_withdrawn() {
+        let running = Running::new(policy::tests::domain(), Vec::new());
+        running.input(Input::Time);
+        assert!(!running.stop(false, Duration::ZERO));
+        assert!(matches!(running.take(), Some(Item::Input(Input::Time))));
+        assert!(running.take().is_none());
     }
 }

@@ -46,7 +46,6 @@ pub(super) async fn run(domains: Arc<Domains>, running: Arc<Running>) {
             }
             Some(Item::Stop { force, answer }) => {
                 let stopped = force || (coordinator.is_idle() && !running.following.is_under_way());
-                // The caller may have timed out. The domain stops all the same.
                 let _ = answer.send(stopped);
                 if stopped {
                     drop(mailbox);
