@@ -150,6 +150,7 @@ fn a_view_is_read_only_for_all_and_health_follows_its_snapshot() {
     );
     assert_eq!(problem(&daemon, "origin-unavailable:old"), None);
 
+    daemon.json(&["volume", "verify", "db:snapshots"]);
     rot(&daemon, "db:snapshots", 0, 165_000);
     assert!(backup.read(lun(2), 0, 512, 512).is_err());
     wait_until("health says so", || {

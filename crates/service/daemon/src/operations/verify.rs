@@ -155,7 +155,7 @@ impl VerifyOps {
             )
             .advise("request a repair as well"));
         }
-        if let Some(replica) = lookup::volume(&self.pool, name)?
+        if let Some(replica) = lookup::volume_or_store(&self.pool, name)?
             .record()
             .replica
             .as_ref()
