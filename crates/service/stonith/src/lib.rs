@@ -62,7 +62,7 @@ pub fn check(agent: &str, options: &Options) -> Result<(), MethodFailure> {
 }
 
 /// Tests a method by asking its agent for the power state of `member`. An agent that can report the state is assumed to be able
-/// to fence too. For `qmp`, only the options are checked.
+/// to fence too. For `qmp`, the socket must exist.
 ///
 /// # Errors
 /// [`MethodFailure`].
@@ -73,7 +73,7 @@ pub fn probe(
     limit: Duration,
 ) -> Result<(), MethodFailure> {
     if agent == qmp::AGENT {
-        return qmp::check(options);
+        return qmp::probe(options);
     }
     stonith::probe(agent, options, member, limit)
 }

@@ -62,6 +62,24 @@ pub(super) fn check(options: &Options) -> Result<(), MethodFailure> {
     parse(options).map(drop)
 }
 
+/// Checks that a fence would find the socket. It does not connect, because QEMU serves one client and a fence must not wait.
+pub(super) fn probe(options: &Options) -> Result<(), MethodFailure> {
+    let settings = parse(options)?;
+    match settings.missing_is_off || settings.socket.exists() {
+        true => Ok(()),
+        false => Err(missing(settings.socket)),
+    }
+}
+
+fn missing(socket: &Path) -> MethodFailure {
+    MethodFailure::Refused {
+        what: format!("the QMP socket {}", socket.display()),
+        reason: "it does not exist: the path is wrong, or QEMU has exited cleanly and removed it. If you know that the path is \
+            right, add missing=off to the method's options"
+            .into(),
+    }
+}
+
 fn parse(options: &Options) -> Result<Settings<'_>, MethodFailure> {
     if let Some(unknown) = options
         .keys()
@@ -231,13 +249,7 @@ pub(super) fn fence(options: &Options, limit: Duration) -> Result<FenceProof, Me
                 "its QMP socket is not there, which was said to mean that it is off".into(),
             ));
         }
-        Err(Unreachable::Missing) => {
-            return Err(MethodFailure::Refused {
-                what: format!("the QMP socket {}", socket.display()),
-                reason: "it does not exist: the path is wrong, or QEMU has exited cleanly and removed it. If you know that the path is \
-                     right, add missing=off to the method's options".into(),
-            });
-        }
+        Err(Unreachable::Missing) => return Err(missing(socket)),
         Err(Unreachable::Error(error)) => {
             return Err(MethodFailure::Refused {
                 what: format!("the QMP socket {}", socket.display()),
@@ -495,7 +507,9 @@ mod tests {
             let mut told = options.clone();
             told.insert("missing".into(), "off".into());
             fence(&told, LONG).unwrap();
+            assert!(probe(&options).is_err() && probe(&told).is_ok());
             drop(UnixListener::bind(&path).unwrap());
+            probe(&options).unwrap();
             fence(&options, LONG).unwrap();
             std::fs::remove_file(&path).unwrap();
             std::fs::write(&path, "").unwrap();
