@@ -4,7 +4,8 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-/// What a standby has found at a pool address. In a pool without one, it tries the portals of the active server.
+/// The result of a standby's attempt to connect to a pool address. In a pool without such an address, the standby tries the
+/// portals of the active server instead.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attempt {
     /// The address.

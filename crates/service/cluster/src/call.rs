@@ -20,7 +20,8 @@ use crate::request::Envelope;
 pub enum Call {
     /// Any computer that has an invitation asks the active server to join. The answer is [`Joined`].
     Join(Box<Join>),
-    /// Any computer of the pool says where it listens. The answer is whether the other end serves the pool.
+    /// The sender, a server or the witness, announces the addresses at which it listens. The answer is whether the receiver is
+    /// the active server.
     Announce(Peer),
     /// A request of a standby for the active server.
     Standby(Envelope),
@@ -65,7 +66,7 @@ pub enum Call {
     },
     /// Deletes a file that [`Call::CreateFile`] has made, because it could not be added to the pool.
     DeleteFile(PathBuf),
-    /// Asks a server or the witness about the disks below a path. The answer is [`disks::facts::DiskFacts`].
+    /// Asks a server or the witness about the physical disks that store a path. The answer is [`disks::facts::DiskFacts`].
     DescribeDisk {
         /// The path. It need not be a device of the pool.
         path: PathBuf,
@@ -87,7 +88,7 @@ pub struct Join {
     /// The joining computer stores [`Joined::ballot`] before it lends a disk. Older versions do not.
     #[serde(default)]
     pub stores_ballot: bool,
-    /// For a witness: whether its file is encrypted. Older versions do not say.
+    /// For a witness: whether the storage of its file is encrypted. Older versions do not send it.
     #[serde(default)]
     pub encryption: api::model::Encryption,
 }
@@ -102,7 +103,8 @@ pub struct Joined {
     pub computers: Vec<Computer>,
     /// The addresses of the pool's devices.
     pub devices: Vec<PathBuf>,
-    /// The ballot with which a majority has just stored the roster. `None` at the first join, and from older versions.
+    /// The active server's ballot, under which a majority has just stored the new roster. The new computer stores it, so that it
+    /// refuses the writes of earlier active servers. `None` at the first join, and from older versions.
     #[serde(default)]
     pub ballot: Option<Ballot>,
 }

@@ -43,7 +43,7 @@ pub enum Progress {
 
 type Attempt = JoinHandle<Result<String, String>>;
 
-/// The fences of a server that is about to take over.
+/// Tracks the fencing of the other servers by a server that is about to take over.
 #[derive(Debug, Default)]
 pub struct Fences {
     /// The running fence agents, by the name of the server that they fence.
@@ -101,7 +101,8 @@ impl Fences {
         if others.iter().all(|server| kept(server).is_some()) {
             let all_off = others.iter().all(|server| kept(server) == Some(Kept::Off));
             return Progress::Done {
-                // If no other server is known, an unknown one may still be writing.
+                // `alone` needs at least one known server. An empty list may only mean that the other servers are not known, and
+                // one of them may still be writing.
                 alone: all_off && !others.is_empty(),
             };
         }
@@ -116,7 +117,7 @@ impl Fences {
         }
     }
 
-    /// Forgets the results so far. They are out of date once a server is active again.
+    /// Forgets which servers were fenced, and which attempts failed. Those results are out of date once a server is active again.
     pub fn forget(&mut self) {
         self.kept.clear();
         self.failed.clear();
@@ -273,7 +274,7 @@ mod tests {
         assert_eq!(end_of(&mut fences, &others, true), done);
         assert_eq!(end_of(&mut fences, &[], true), done, "nobody is known");
         let Progress::Failed(problem) = end_of(&mut fences, &others[..1], false) else {
-            // The earlier result assumed disks with reservations, so it must not count here.
+            // The first call has counted `a` as fenced by reservations. Without reservations, that result must not count.
             panic!("a may write");
         };
         assert!(problem.contains("a is off"), "{problem}");

@@ -34,7 +34,8 @@ pub struct Settings {
     pub options: HttpsOptions,
     /// The certificate of the CA in PEM form.
     pub ca: String,
-    /// Counts how often HTTPS was turned on. It changes the digest, so a server's earlier report cannot confirm the new settings.
+    /// Counts how often HTTPS was turned on. It changes the digest each time, so that a server's earlier report is never mistaken
+    /// for a confirmation of the new settings.
     pub revision: u64,
 }
 
@@ -159,8 +160,8 @@ impl PoolHttps {
             .unwrap_or_default()
     }
 
-    /// Stores the pool's settings and addresses in this copy. The keys are kept even without settings, because the pool may
-    /// return.
+    /// Copies the pool's settings and addresses to the state directory. The CA keys are kept even if `settings` is `None`,
+    /// because an exported pool may be imported again.
     pub(crate) fn follow(&self, settings: Option<&Settings>, addresses: &[PoolAddress]) {
         let addresses = if settings.is_some() { addresses } else { &[] };
         let mut locked = self.stored.lock();
@@ -177,7 +178,8 @@ impl PoolHttps {
         self.changed();
     }
 
-    /// Stores a key durably, beside the earlier ones. The key that is in use always stays.
+    /// Stores the private key of a CA durably. The oldest key is dropped if there are more than [`KEPT_KEYS`], but never the key
+    /// of the current CA.
     pub(crate) fn keep_key(&self, key: String) -> Result<(), Failure> {
         if let Some(stored) = &mut *self.stored.lock() {
             let (mut next, in_use) = (stored.clone(), stored.ca().map(|it| it.key));

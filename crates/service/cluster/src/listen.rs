@@ -1,9 +1,9 @@
-//! Binds the portals. A listener cannot leave the reactor that bound it, so each portal is a task on that reactor. The task binds
-//! the socket, reports its address, waits for the service to be ready, and then serves. Earlier connections wait in the kernel's
-//! queue.
+//! Binds the portals. A listening socket cannot leave the reactor that bound it, so each portal is a task on that reactor. The
+//! task binds the socket, reports its address, waits for the service to be ready, and then serves. Connections that arrive before
+//! then wait in the kernel's accept queue.
 //!
-//! In a shared pool, a server starts even if it cannot bind one of its own portals. That portal keeps its number, and its task
-//! keeps trying to bind it.
+//! In a shared pool, a server starts even if it cannot bind one of its own portals. That portal keeps its target port, and its
+//! task keeps trying to bind it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -33,7 +33,8 @@ pub struct Listening {
     reactors: Reactors,
     service: Arc<OnceCell<Arc<Service<Disk>>>>,
     doubted: Mutex<BTreeSet<IpAddr>>,
-    /// The sockets that this server had as a standby. Guests may be waiting in their queues.
+    /// The listening sockets that this server had as a standby. The portals reuse them, because guests may be waiting in their
+    /// accept queues.
     inherited: Mutex<Listeners>,
     is_shared: bool,
     /// The portals that could not be bound yet, with the error of each.
@@ -115,8 +116,8 @@ impl Listening {
         let own = own_nvme_portals(wanted, of_pool);
         let mut ids = ports.number_nvme(server, &own);
         if ids.contains(&None) {
-            // The identifiers have run out, and the active server has priority. The standbys get the remaining ones when they
-            // report.
+            // The standbys' portals have used up the NVMe port identifiers. The active server has priority, so number its portals
+            // by their positions. The standbys get the remaining identifiers when they next report.
             ids = own.iter().map(|(_, position)| Some(*position)).collect();
         }
         own.iter()
@@ -134,7 +135,8 @@ impl Listening {
         protocol: Protocol,
         number: u16,
     ) -> Result<SocketAddr, Failure> {
-        // A portal with port 0 cannot be bound later, because its address is only known once it is bound.
+        // In a shared pool, a portal that cannot be bound now is retried in the background. That does not work for port 0,
+        // because the caller needs the port that the kernel chooses.
         match self.is_shared && address.port() != 0 {
             true => self.listen(address, protocol, number, true),
             false => self.bind_any(address, protocol, number),
@@ -224,7 +226,7 @@ impl Listening {
         result.map_err(|error| cannot_bind(address, protocol, &error))
     }
 
-    /// Lets the portals serve, also those that are bound later.
+    /// Lets all portals begin to serve connections. A portal that is bound later serves at once.
     pub fn serve(&self, service: Arc<Service<Disk>>) {
         // This is only called once, so the cell is empty.
         let _ = self.service.set_blocking(service);
@@ -305,7 +307,7 @@ mod tests {
         assert_eq!(numbered(&[], &[]), [(address("127.0.0.1:3260"), 1)]);
         assert_eq!(numbered(&[a, b], &[]), [(a, 1), (b, 2)]);
         assert_eq!(numbered(&[a, b], &[(c, 101)]), [(a, 1), (b, 2)]);
-        // The first portal has become a pool address, and keeps its number on all servers.
+        // `a` has become a pool address with the target port 1. So `b` gets 2, whether the command line still lists `a` or not.
         assert_eq!(numbered(&[a, b], &[(a, 1)]), [(b, 2)]);
         assert_eq!(numbered(&[b], &[(a, 1)]), [(b, 2)]);
         assert!(numbered(&[], &[(a, 1)]).is_empty());

@@ -1,5 +1,5 @@
-//! The options of a server that decide whether a login succeeds. A standby reports them in its proof. The logins that it forwards
-//! are decided by the active server, so they do not show that the standby would accept them.
+//! The options of a server that decide whether a login succeeds. A standby reports them in its proof. A successful login through
+//! a standby says nothing about that standby's options, because the active server decides every forwarded login.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! The maintenance of one server or of the witness: what the pool stores, and the next step. It reads no clock.
+//! The maintenance of one server or of the witness: the state that the pool stores, and the function that decides the next step.
+//! That function gets the time as an argument.
 
 use api::events::Operator;
 use api::failure::{Code, Failure};
@@ -6,7 +7,8 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use volume_manager::Feature;
 
-/// How long a maintenance is kept after its deadline, so that its client can still read the obstacles and cancel it.
+/// How long a maintenance stays stored after its deadline (`Stored::until`). The waiting client can then still read the
+/// obstacles, and cancel the maintenance.
 const CANCEL_PATIENCE: SignedDuration = SignedDuration::from_secs(60);
 
 /// What a standby asks of the active server. The answer is a `Result` with an [`api::model::Maintenance`].
@@ -18,7 +20,7 @@ pub struct Request {
     pub action: Action,
     /// The operator who gave the command.
     pub by: Operator,
-    /// The volumes and guests that may pause.
+    /// The names of the volumes and guests whose interruption the operator accepts (`--accept-pause`).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub accepted: Vec<String>,
     /// The time within which the handover must begin, in milliseconds from now.
@@ -72,7 +74,7 @@ pub struct Stored {
     pub process: Option<String>,
     /// The computer may be stopped now.
     pub is_ready: bool,
-    /// The volumes and guests that may pause.
+    /// The names of the volumes and guests whose interruption the operator accepts (`--accept-pause`).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub accepted: Vec<String>,
     /// The guests that were logged in when the server handed the pool over. The maintenance is ready only when they have logged
@@ -91,7 +93,7 @@ pub struct Seen<'a> {
     pub process: Option<&'a str>,
     /// The computer in maintenance is the active server.
     pub is_active: bool,
-    /// No volume or guest would stop without that computer.
+    /// The computer could be stopped now without interrupting a volume or guest, other than the accepted ones.
     pub can_go: bool,
     /// All devices of that computer are back, or the pool has waited long enough for them.
     pub has_devices: bool,
@@ -132,7 +134,8 @@ impl Stored {
                     Step::Wait
                 }
             }
-            // The server in maintenance has taken over from a server that failed, so it must no longer be stopped.
+            // The server in maintenance was ready, but has since taken over from a server that failed. It must no longer be
+            // stopped.
             Seen {
                 is_active: true, ..
             } if self.is_ready => Step::SetReady(false),

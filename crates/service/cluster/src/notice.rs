@@ -21,7 +21,7 @@ pub struct Notice {
     pub version: String,
     /// The addresses at which standbys can connect to the active server.
     pub portals: Vec<SocketAddr>,
-    /// A request with this secret comes from a server that can read the devices.
+    /// The secret that a standby sends with each request. Knowing it shows that the sender can read the devices.
     pub secret: String,
     /// The fingerprint of the active server's certificate. Versions up to 0.1.2 have none, and are asked without TLS.
     pub certificate: Option<links::Fingerprint>,
@@ -32,7 +32,8 @@ pub struct Notice {
     pub servers: Vec<KnownServer>,
     /// The pool addresses. Only the active server may have them.
     pub addresses: Vec<PoolAddress>,
-    /// In a pool without addresses: the iSCSI portals of the active server that guests are given. Standbys try them.
+    /// In a pool without pool addresses: the active server's iSCSI portals for guests. The standbys test whether they can connect
+    /// to them.
     pub guest_portals: Vec<SocketAddr>,
     /// The digests of the pool's credentials; missing while a server does not share them.
     pub credentials: Option<api::credentials::Digests>,
@@ -41,15 +42,17 @@ pub struct Notice {
     /// The initiators' connections to `addresses` or `guest_portals`, as of a few seconds ago. After a takeover, the new server
     /// resets the connections to `addresses`.
     pub connections: Vec<Connection>,
-    /// Every server understands tunnels, so standbys forward their portals.
+    /// All servers support tunnels, so the standbys may forward their guests to the active server.
     pub takes_tunnels: bool,
     /// HTTPS with the pool's own CA, if it was ever turned on.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub https: Option<crate::https::Settings>,
-    /// The active server lacks the key of that CA, so a standby that has it sends it.
+    /// The active server lacks the private key of the pool's CA. A standby that has the key then sends it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub lacks_ca_key: bool,
-    /// See [`relies_on_standby`](volume_manager::pool::region_logs::relies_on_standby). The server reads it after its own crash.
+    /// After a crash of the active server, a takeover by a standby avoids comparing the copies: see
+    /// [`relies_on_standby`](volume_manager::pool::region_logs::relies_on_standby). The crashed server reads this when it
+    /// restarts, and lets the standby go first.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub relies_on_standby: bool,
 }

@@ -82,14 +82,15 @@ pub fn differences(ours: &Digests, theirs: &Digests) -> Vec<String> {
     differ.collect()
 }
 
-/// The differences that would lock initiators out after a takeover by the server that has `theirs`. `served` is the digest of the
-/// target name that the initiators use now.
+/// Describes the differences in options that could lock initiators out after a takeover. `ours` are the active server's digests,
+/// and `theirs` the standby's. `served` is the digest of the target name that the initiators use now.
 pub fn lock_outs(ours: &Digests, theirs: &Digests, served: Option<&String>) -> Vec<String> {
     let compared = [
         ("--chap-file", ours.get("--chap-file")),
         ("--target-name", served),
     ];
-    // A server without the option asks for no CHAP, and serves the name that the pool has stored.
+    // An option that the standby lacks locks nobody out. Without `--chap-file` it does not require that file's accounts, and
+    // without `--target-name` it uses the name that the pool has stored.
     let differ = compared.into_iter().filter(|(option, ours)| {
         theirs
             .get(*option)

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use api::failure::{Code, Failure};
 
-/// How long a change of the pool as a whole waits for others to end.
+/// How long an import, an export or a join waits for other changes to end.
 const ALONE_PATIENCE: Duration = Duration::from_secs(3);
 
 /// The lock. It guards no data, and only keeps changes of the whole pool apart from other changes.

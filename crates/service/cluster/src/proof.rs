@@ -1,4 +1,4 @@
-//! What a standby proves every second, and what the active server concludes from it.
+//! The proof that a standby sends every second, and the active server's verdict on whether that standby could take over.
 //!
 //! The standby knows which devices it can use and whether its network is ready. The active server knows which copies are current.
 //! [`judge`] combines both. It reads no clock and does no I/O.
@@ -42,7 +42,7 @@ pub struct Sender {
     pub features: Vec<String>,
     /// The server's identity as an iSCSI initiator.
     pub initiator: Option<Initiator>,
-    /// Some of its devices are LUNs of a target that is not a ringfence.
+    /// Some of the server's devices are LUNs of an iSCSI target other than ringfence.
     pub has_foreign_luns: bool,
     /// The results of the standby's other checks. They are missing in a request to join, and from older versions.
     pub proof: Option<StandbyProof>,
@@ -53,18 +53,18 @@ pub struct Sender {
 }
 
 impl Sender {
-    /// Whether its state directory would keep it from taking over.
+    /// Whether the sender's state directory has a fault, and the sender reports that it could not take over.
     pub fn is_hindered_by_state_directory(&self) -> bool {
         let proof = self.proof.as_ref();
         !self.problems.is_empty() && proof.is_some_and(|it| it.state_directory.is_some())
     }
 }
 
-/// What a standby has checked, in addition to what every version [reports](Sender).
+/// The part of a standby's [report](Sender) that the oldest versions do not send.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StandbyProof {
-    /// The devices that passed the latest check. [`Sender::devices`] also has those that passed a moment earlier.
+    /// The devices that answered the standby's latest read. [`Sender::devices`] also has those that answered a moment earlier.
     pub answering: Vec<Uuid>,
     /// The devices on which it sees no heartbeat.
     pub still: Vec<Uuid>,
@@ -99,8 +99,9 @@ pub struct Initiator {
 }
 
 impl Initiator {
-    /// Whether a target may mistake the two for one initiator, so that neither can fence the other. Daemons of one computer
-    /// always share its name, which is harmless on ringfence's own target: it tells their sessions apart.
+    /// Whether a target may mistake `self` and `other` for one initiator, so that neither can fence the other. Two daemons on one
+    /// computer always have the same initiator name. That is a collision only with `has_foreign_luns`, because a ringfence target
+    /// can tell their sessions apart.
     pub fn collides(&self, other: &Initiator, has_foreign_luns: bool) -> bool {
         iscsi_name::same(&self.name, &other.name) && (self.boot != other.boot || has_foreign_luns)
     }
@@ -128,7 +129,7 @@ pub fn feature_list<'a>(features: impl IntoIterator<Item = &'a Feature>) -> Stri
 pub struct Serving {
     /// The devices of the pool.
     pub devices: Vec<DeviceState>,
-    /// The devices that the active server's heartbeat reaches.
+    /// The devices to which the active server has recently written its heartbeat with success.
     pub signed: BTreeSet<Uuid>,
     /// The digests of the active server's options.
     pub options: Digests,
@@ -138,13 +139,14 @@ pub struct Serving {
     pub in_use: BTreeSet<Feature>,
     /// The active server has no carrier for a pool address or for its portals. That explains why a standby gets no answer there.
     pub lacks_carrier: bool,
-    /// The volumes that need not be served, because an operator has accepted their pause.
+    /// The volumes that a standby need not be able to serve, because an operator has accepted their interruption for a
+    /// maintenance.
     pub paused: Vec<String>,
 }
 
 impl Serving {
-    /// Whether `device` is the file of a witness that does not store heartbeats in time. A standby cannot tell, because it only
-    /// reads the device. After a takeover, the standby's lease would depend on those writes.
+    /// Whether `device` is the file of a witness, and this server's heartbeat writes to it do not complete in time. A standby
+    /// cannot detect that, because it only reads the device. After a takeover, the standby's lease would depend on such writes.
     fn is_slow_witness(&self, device: &Uuid) -> bool {
         let is_witness = |it: &DeviceState| {
             let address = disks::disk::lent(it.path.as_ref());
@@ -165,7 +167,7 @@ pub enum Checked {
 }
 
 /// The devices with which a standby would open the pool. A device is left out if the active server writes heartbeats to it and
-/// the standby sees none, because the standby must then be reading a copy of that device.
+/// the standby sees none, because the standby must then be reading a clone of that device. A slow witness is left out too.
 pub fn reached(says: &Sender, serving: &Serving, checked: Checked) -> BTreeSet<Uuid> {
     let counts = |device: &&Uuid| {
         says.proof.as_ref().is_none_or(|proof| {
@@ -201,7 +203,8 @@ pub struct StandbyVerdict {
     pub unusable_devices: Vec<String>,
 }
 
-/// Judges what a standby said `age` ago. `forecast` is for the devices that it has `reached`.
+/// Judges whether a standby could take over. `says` is its report, which is `age` old. `forecast` says which volumes could be
+/// served with only the devices `reached`.
 pub fn judge(
     says: &Sender,
     age: Duration,
@@ -372,7 +375,8 @@ mod tests {
         let count = |serving: &Serving, checked| reached(&says, serving, checked).len();
         assert_eq!(count(&serving, Checked::Lately), 2);
         assert_eq!(count(&serving, Checked::Now), 1);
-        // The active server does not reach that device itself.
+        // If the active server writes no heartbeat to that device, the missing heartbeat is no sign of a copy, and the device
+        // counts.
         serving.signed.remove(&DEVICES[0]);
         assert_eq!(count(&serving, Checked::Lately), 3);
     }

@@ -1,4 +1,4 @@
-//! What the pool knows of its servers and their common addresses: a document of its configuration.
+//! The pool's record of its servers and its pool addresses. It is stored as a document in the pool's configuration.
 
 use std::collections::BTreeSet;
 
@@ -32,7 +32,7 @@ pub struct Record {
     /// The keys of the servers that were removed, the latest last.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<u64>,
-    /// The addresses that those servers had, the latest last. A fence agent need not wait for an answer from them.
+    /// The IP addresses of the removed servers, the latest last. A fence agent need not wait for an answer from those addresses.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub removed_addresses: Vec<std::net::IpAddr>,
     /// The computers, if the pool is made of local disks.
@@ -52,7 +52,7 @@ pub struct Record {
     pub https: Option<crate::https::Settings>,
 }
 
-/// A guest without a path that moves with the pool.
+/// A guest that is logged in only at one server's own addresses, and so loses its disks if that server fails.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalGuest {
     /// Its initiator name; `TENANT/NAME` for a tenant's guest.
@@ -77,7 +77,7 @@ impl Unreadable {
 
 impl std::fmt::Display for Unreadable {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // The parser's own message may quote the document, which has the settings of fencing methods.
+        // Show only the column. The parser's own message may quote the document, whose fence methods may contain passwords.
         write!(
             f,
             "the pool's record of its servers and addresses is damaged at column {}, or a newer version has written it",

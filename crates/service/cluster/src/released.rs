@@ -1,8 +1,8 @@
 //! The request format of versions up to 0.1.2, which use no TLS at the portals. It is used only if one of the two servers runs
 //! such a version. Each request is one line, signed or encrypted with the secret of the [notice](crate::notice).
 //!
-//! An outsider can replay such a request. That changes nothing: credentials are merged, and a [report](crate::talk)
-//! names a recent heartbeat.
+//! An outsider can replay such a request, but gains nothing. Merging the same credentials again changes nothing, and a
+//! [report](crate::talk) is accepted only while the heartbeat that it names is recent.
 
 mod encrypted;
 mod signed;

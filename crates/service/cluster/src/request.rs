@@ -34,7 +34,7 @@ pub struct Envelope {
 
 impl fmt::Debug for Envelope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The other fields have secrets.
+        // Print only the topic, because the other fields contain secrets.
         f.debug_struct("Envelope")
             .field("topic", &self.topic)
             .finish_non_exhaustive()
@@ -43,7 +43,7 @@ impl fmt::Debug for Envelope {
 
 /// Carries out the requests of servers that have shown the secret.
 pub trait Handler {
-    /// The answer, or why this version does not understand the request. `None` if the daemon is stopping.
+    /// Returns the answer to `request`, or an error if this version cannot decode the request. `None` if the daemon is stopping.
     fn handle(&self, topic: Topic, request: Value) -> Option<serde_json::Result<Value>>;
 }
 

@@ -119,7 +119,7 @@ enum Stage {
     Released,
 }
 
-/// A connection may send this much: a line, and room for the handshake and the headers of TLS.
+/// The most bytes that a connection may send: one request line, plus room for the TLS handshake and record headers.
 const RECEIVED_MAX_BYTES: u64 = LINE_MAX_BYTES + (16 << 10);
 
 impl Connection {
@@ -178,7 +178,7 @@ impl Connection {
                     }
                     tls.process_new_packets().map_err(io::Error::other)?;
                     if read_line(&mut tls.reader(), line)? {
-                        // The error of a parser may quote the line, which has secrets.
+                        // Drop the parser's error, because it may quote the line, which contains secrets.
                         let envelope = serde_json::from_slice(line).map_err(|_| refused())?;
                         let answer = responder.answer(envelope, handler).ok_or_else(refused)?;
                         let mut text = serde_json::to_vec(&answer)?;

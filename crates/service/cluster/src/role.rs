@@ -1,8 +1,8 @@
 //! The role of this server in its pool, for the whole process.
 //!
-//! [`ServerRole`] decides, and has no I/O. This module keeps the one value that all threads share, and carries out the one action
-//! that cannot wait: the restart of a fenced server. [`standby`](crate::standby) carries out the steps of a takeover, and the
-//! daemon closes the pool for a handover.
+//! [`ServerRole`] is the state machine that decides, and does no I/O. This module keeps the one instance that all threads share.
+//! It also carries out the one action that cannot wait: the restart of a fenced server. [`standby`](crate::standby) carries out
+//! the steps of a takeover, and the daemon closes the pool for a handover.
 
 mod machine;
 #[cfg(test)]

@@ -101,7 +101,7 @@ impl View {
         problems
     }
 
-    /// All servers. Without a recent answer of the active server, nothing is claimed about a takeover.
+    /// The list of all servers. Without a recent answer from the active server, no server is shown as able to take over.
     pub fn servers(&self) -> Vec<ServerStatus> {
         if let Some(servers) = self.judged().filter(|_| self.unserved_since.is_none()) {
             return servers.to_vec();

@@ -1,6 +1,7 @@
 //! The requests with which a server joins, reports, leaves, or asks for a switch.
 //!
-//! Each names the last heartbeat that its sender has seen on the devices. That shows that the sender can read them now.
+//! Each request names the last heartbeat that its sender has read from the devices. A recent heartbeat shows that the sender can
+//! read the devices now.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use super::proof::Sender;
 use crate::request::Topic;
 use crate::route::Route;
 
-/// How long an answer may take. A join is slow, because it changes the settings of the volumes.
+/// How long an answer may take. The first join is slow, because it switches all volumes to durable writes.
 const ANSWER: Duration = Duration::from_secs(60);
 
 /// The kind of a request.
@@ -76,7 +77,7 @@ pub fn respond(request: Request, now: &Now, answer: impl FnOnce(Request) -> Repl
 
 /// Asks the active server.
 pub fn ask(route: &Route, request: &Request) -> Reply {
-    // A proof that waits longer than `VALID` has expired, and only delays the next proof.
+    // A proof (`Ask::Here`) expires after `VALID`. Waiting longer for its answer would only delay the next proof.
     let patience = if request.ask == Ask::Here {
         VALID
     } else {

@@ -1,8 +1,9 @@
 //! The pool remembers the target port of each address.
 //!
-//! A registration belongs to a target port, and an initiator knows only the address. So an address keeps its number when other
-//! portals are added, removed or reordered. An address that the pool has never seen gets the number of its position, as in
-//! versions that remember nothing. Once standbys forward their portals, each server has numbers of its own.
+//! A registration belongs to a target port, and an initiator knows only the portal's address. So an address keeps its target port
+//! when other portals are added, removed or reordered. An address that the pool has never seen gets its position on the command
+//! line as its target port, as in versions that did not store them. Once standbys forward their portals, each server has its own
+//! range of target ports.
 
 mod standbys;
 
@@ -47,7 +48,7 @@ struct Entry {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TargetPorts {
-    /// The latest change comes first. The current portals of a server are in the order of its command line.
+    /// The iSCSI portals, the most recently changed first. The current portals of a server are in the order of its command line.
     portals: Vec<Entry>,
     /// The NVMe portals of the servers with their port identifiers, once standbys forward them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -99,7 +100,8 @@ impl TargetPorts {
             .collect()
     }
 
-    /// Learns the portals with which an older version last served on `server`. Their target ports were their positions.
+    /// Records the `portals` with which an older version last served on `server`. That version stored no target ports, and
+    /// numbered the portals by their positions on the command line.
     pub fn learn_positions(&mut self, server: &str, portals: &[SocketAddr], of_pool: &[Numbered]) {
         let own: Vec<Numbered> = portals
             .iter()
@@ -110,8 +112,8 @@ impl TargetPorts {
         self.note(server, &own);
     }
 
-    /// Chooses a target port for each of the portals `wanted` of `server`, in their order. The target ports of the pool addresses
-    /// are not used.
+    /// Chooses a target port for each of the portals `wanted` of `server`, in their order. It avoids the target ports of the pool
+    /// addresses, which are in `of_pool`.
     pub fn number(
         &self,
         server: &str,
@@ -128,8 +130,8 @@ impl TargetPorts {
         // Two addresses may have had the same number at different times. The more recent address keeps it.
         for entry in own().chain(&self.portals) {
             let port = match first {
-                // This entry is another server's, which may have the same address, such as 0.0.0.0. Use its position within this
-                // server's range of numbers.
+                // This entry belongs to another server, which may use the same address, such as 0.0.0.0. Each server has its own
+                // range of target ports, and this server's range begins at `first`. Use the entry's offset within that range.
                 Some(first) if !entry.server.is_empty() && entry.server != server => {
                     first.saturating_add(entry.target_port % TARGET_PORTS_PER_SERVER)
                 }
@@ -142,8 +144,8 @@ impl TargetPorts {
                 numbers[at] = Some(port);
             }
         }
-        // A new address that replaces another one at the same position inherits its number. It is the same path: a network was
-        // renumbered, or the pool has moved to another server.
+        // A new address that replaces another one at the same position of the command line inherits its target port. For guests
+        // it is the same path: the network was renumbered, or the pool has moved to another server.
         let mut before = self.current(server);
         if !self.knows(server)
             && let Some(latest) = self.portals.iter().find(|entry| entry.is_current)
@@ -183,7 +185,8 @@ impl TargetPorts {
         true
     }
 
-    /// Notes an address that the pool gives up, so that it has the same target port if it returns.
+    /// Records the target port of a pool address that is being removed, so that the address gets the same one if it is added
+    /// again.
     pub fn note_removed(&mut self, address: Numbered) {
         self.put("", &[address], false);
     }
@@ -215,7 +218,7 @@ mod tests {
         SocketAddr::from(([10, 0, 0, host], 3260))
     }
 
-    /// Starts `server` with portals at these hosts, and returns their target ports.
+    /// Simulates a start of `server` with a portal at 10.0.0.N for each N in `hosts`, and returns the target ports.
     fn start(ports: &mut TargetPorts, server: &str, hosts: &[u8]) -> Vec<u16> {
         let wanted: Vec<_> = hosts.iter().copied().map(address).collect();
         let numbered = ports.number(server, &wanted, &[]);

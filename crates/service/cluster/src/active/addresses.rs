@@ -51,9 +51,10 @@ pub(super) struct OwnAddresses {
     missing: Mutex<Vec<String>>,
     /// Binds the portals.
     pub(super) listening: Arc<Listening>,
-    /// The extra addresses at which this server answers the standbys while the guests' network has a fault.
+    /// The extra addresses at which this server answers the standbys while the network of the guests has a fault. The notice
+    /// lists them, because the standbys may not reach the usual portals then.
     detours: Mutex<Vec<SocketAddr>>,
-    /// At which portals the guests were seen.
+    /// Which guests have had paths to only one server, and the times of the related checks.
     paths: Mutex<local_guests::PathMemory>,
 }
 
@@ -356,7 +357,8 @@ impl ActiveServer {
         let mut problems = Vec::new();
         for address in self.address_list() {
             let ip = address.address;
-            // An imported pool may be a copy, and the original may still serve guests at the address.
+            // `doubted` has the addresses of an imported pool. That pool may be a copy whose original still serves guests at the
+            // address, so check first that no other host answers for it.
             if doubted.contains(&ip)
                 && let Ok(Some(mac)) = addresses::user_of(&address)
             {
@@ -385,7 +387,8 @@ impl ActiveServer {
         *self.addresses.missing.lock() = problems;
     }
 
-    /// The initiators' connections to the pool addresses. In a pool without addresses, those to the [`Self::guest_portals`].
+    /// The initiators' direct connections to the pool addresses. In a pool without addresses, those to the
+    /// [`Self::guest_portals`]. The notice passes them to the standbys.
     pub(crate) fn connections_to_pool(&self) -> Vec<Connection> {
         let (addresses, own) = (self.address_list(), self.guest_portals());
         let sessions = self
@@ -395,7 +398,8 @@ impl ActiveServer {
             .into_iter()
             .filter(|session| !session.discovery && session.via.is_none());
         let connections = sessions.filter_map(|session| {
-            // For an NVMe association, this is the admin queue. When that is reset, the host closes the other queues too.
+            // An NVMe association is listed only with the connection of its admin queue. That is enough for a reset after a
+            // failover, because the host then closes the other queues too.
             let portal = addresses.iter().find_map(|it| match session.nvme {
                 Some(_) => it.nvme_portal().filter(|portal| *portal == session.portal),
                 None => (it.target_port == session.target_port).then(|| it.portal()),
@@ -448,7 +452,8 @@ impl ActiveServer {
         found.extend(self.login_findings());
         found.extend(self.listener_findings());
         found.extend(self.one_network_finding());
-        // Older versions accepted special addresses, such as a broadcast address, so the pool may still have one.
+        // `address_add` refuses special addresses, such as a broadcast address. Older versions did not, so the pool may still
+        // have one.
         for address in self.address_list() {
             if let Some(special) = addresses::special(&address) {
                 let ip = address.address.to_string();

@@ -26,8 +26,8 @@ const SHARED_FILE_SYSTEMS: [u32; 8] = [
 ];
 
 impl ActiveServer {
-    /// Refuses a joining server that could never take over. The caller must have taken the devices already, so that it is known
-    /// which of them support reservations.
+    /// Refuses a joining server that could never take over. This server must already have taken the devices, because that is how
+    /// it learns which of them support reservations.
     pub(crate) fn admit(&self, joining: &Sender) -> Result<(), Failure> {
         let name = &joining.name;
         if let Some(collision) = self.collision(joining)? {
@@ -35,7 +35,8 @@ impl ActiveServer {
                 "give {name} its own InitiatorName in /etc/iscsi/initiatorname.iscsi, restart its daemon, and grant that name the LUNs"
             )));
         }
-        // First stop writing the features that the new server lacks, and only then check whether the pool already uses one.
+        // First stop the pool from adopting the features that the new server lacks, and only then check whether it already uses
+        // one. In the other order, the pool could adopt a feature after the check.
         let missing = missing_features(&joining.features);
         let mut withheld = self.record.lock().withheld(self.key());
         withheld.extend(&missing);
@@ -59,7 +60,8 @@ impl ActiveServer {
         Ok(features)
     }
 
-    /// Whether a server without NVMe would leave hosts without their disks, or would refuse a volume or a domain.
+    /// Whether a server needs NVMe support to serve this pool. That is so if an NVMe portal is open, or if a member of a fence
+    /// domain or a registration has an NQN.
     fn uses_nvme(&self) -> bool {
         let units = self.parts.target.logical_units();
         let registrants = units
@@ -135,6 +137,6 @@ fn is_local_file(path: &Path) -> bool {
         Err(_) if path.starts_with("/dev") && !path.starts_with("/dev/shm") => return false,
         Err(_) => path.parent().unwrap_or(path),
     };
-    // The numbers have 32 bits, in a field whose type depends on the architecture.
+    // The cast is safe: a file system's magic number has 32 bits, although the type of `f_type` depends on the architecture.
     rustix::fs::statfs(place).is_ok_and(|fs| !SHARED_FILE_SYSTEMS.contains(&(fs.f_type as u32)))
 }

@@ -20,7 +20,7 @@ pub const KIND: DocumentKind<Document> = DocumentKind::new("credentials");
 const NAME: &str = "credentials";
 
 impl ActiveServer {
-    /// Puts the pool's credentials in force, before anybody may log in. It writes nothing to the pool.
+    /// Reads the pool's credentials and applies them. This must happen before anybody may log in. It writes nothing to the pool.
     pub fn read_credentials(&self) -> Result<(), Failure> {
         let (pool, stored) = self.stored_credentials()?;
         if let Err(failure) = self.parts.credentials.serve(pool, stored) {
@@ -75,8 +75,8 @@ impl ActiveServer {
                 document.forget_removals_if_many();
             }
             let kept = self.run(move || async move {
-                // An older version would serve the pool without CHAP. It must refuse the pool for as long as an account is
-                // stored.
+                // An older version ignores this document, and would serve the pool without CHAP. So the pool requires the feature
+                // for as long as it stores an account, which makes that version refuse the pool.
                 let has_accounts = !document.chap.is_empty();
                 if has_accounts {
                     pool.set_needed(Feature::PoolCredentials, true).await?;
@@ -98,7 +98,8 @@ impl ActiveServer {
             kept.map(|_| Sharing::Stored)
                 .map_err(|error| explain(&error))
         };
-        // Before the pool has a document, each server has its own credentials, as in older versions.
+        // Report an older server as a problem only if the pool already has a document, and it differs from this server's copy.
+        // Without a document, each server has its own credentials, as in older versions.
         let is_behind = result == Ok(Sharing::Withheld) && differs;
         let older = is_behind.then(older_server);
         self.parts
@@ -122,7 +123,7 @@ impl ActiveServer {
         is_shared.then(|| self.parts.credentials.digests())
     }
 
-    /// Answers a standby that exchanges credentials.
+    /// Merges the credentials that a standby offers into this server's copy and into the pool. Returns the merged document.
     pub(crate) fn answer_credentials(&self, offer: &exchange::Offer) -> exchange::Reply {
         let servers = self.known_servers();
         let Some(server) = servers.into_iter().find(|server| server.key == offer.key) else {
@@ -157,7 +158,8 @@ impl ActiveServer {
         if !saved.chap.is_empty() && !self.parts.pool.may_write(Feature::PoolCredentials) {
             return Err(older_server().about("the backup has CHAP accounts"));
         }
-        // The pool may have just been created, so this server may still have the CHAP accounts of its previous pool.
+        // The pool may have just been created, so this server may still have the CHAP accounts of its previous pool. Reading the
+        // pool's credentials drops them.
         self.read_credentials()?;
         let (change, warnings) = self.parts.credentials.plan_restore(saved, by)?;
         if !dry_run {
@@ -172,7 +174,7 @@ impl ActiveServer {
     }
 }
 
-/// The failure while credentials cannot be stored in the pool.
+/// The error for a change of credentials that cannot be stored in the pool, because one of its servers is too old.
 pub fn older_server() -> Failure {
     Failure::refused("a server of the pool runs a version that does not share credentials")
         .with_code(api::failure::Code::ServerTooOld)

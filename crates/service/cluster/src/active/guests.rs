@@ -1,7 +1,7 @@
-//! The forecast for the guests: whether each could log in again and fence, after a failover or after a change.
+//! Predicts whether each guest could log in again and request a fence, after a failover or after a change of settings.
 //!
-//! The crate `portals` simulates each login, and the crate `tls` checks each certificate. This file only chooses the settings
-//! that they use.
+//! The crate `portals` simulates each login, and the crate `tls` checks each certificate. This file only chooses the login rules
+//! and the time with which they do so.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -20,7 +20,8 @@ use super::ActiveServer;
 use super::addresses::local_guests::{list, name_of};
 use crate::proof::StandbyProof;
 
-/// A standby whose clock differs by more than this is reported. Its proof takes at most a few seconds to arrive.
+/// A standby is reported if its clock differs from this server's by more than this. The standby's time comes with its proof,
+/// which takes only a few seconds to arrive, so that delay causes no false report.
 const CLOCKS_APART: SignedDuration = SignedDuration::from_secs(60);
 /// The most reasons that one message lists.
 const REASONS_MAX: usize = 3;
@@ -48,7 +49,8 @@ impl ActiveServer {
         self.me.options.logins.rules(self.parts.credentials.chap())
     }
 
-    /// Returns the check whether a guest has access to any volume, or would have it without its fence.
+    /// Returns a function that says whether a guest, given by its tenant and initiator, has a grant for any volume. A fence of
+    /// that guest is ignored.
     fn grant_check(&self) -> impl Fn(Option<&str>, &str) -> bool {
         let units = LazyCell::new(|| self.parts.target.logical_units());
         move |tenant, initiator| {
@@ -59,7 +61,7 @@ impl ActiveServer {
         }
     }
 
-    /// The guests with a disk that could not log in again under `rules`.
+    /// The guests that are logged in and have a grant, but could not log in again under `rules`, each with the reason.
     fn locked_out_by(&self, rules: LoginRules) -> Reasons {
         let sessions = self.parts.service.locked_out(rules).into_iter();
         let mut guests = BTreeMap::from_iter(sessions.map(|it| (name_of(&it.0), it)));
@@ -86,7 +88,8 @@ impl ActiveServer {
         with_reasons(guests)
     }
 
-    /// Which guests would lose their disks if `server` failed, although the volumes were served.
+    /// The cause and a message, if some guests would lose their disks when `server` failed, even though another server kept
+    /// serving the volumes.
     pub(crate) fn risk_to_guests(&self, server: &str) -> Option<(RiskCause, String)> {
         let at_own_address = self.risk_to_local_guests(server);
         let at_own_address = at_own_address.map(|it| (RiskCause::GuestsAtOwnAddress, it));
@@ -116,7 +119,8 @@ impl ActiveServer {
         let (mut blockers, mut notes) = (Vec::new(), Vec::new());
         let ours = &self.me.options.logins;
         if let Some(theirs) = proof.logins.as_ref().filter(|it| *it != ours) {
-            // Assume that the standby's CHAP file equals this server's. A different file is found by comparing the digests.
+            // The standby's CHAP file is not known here, so assume that it equals this server's. `proof::judge` reports a
+            // different file by its digest.
             let accounts = match theirs.has_chap_file {
                 true => self.parts.credentials.chap(),
                 false => self.parts.credentials.chap_without_file(),
@@ -158,12 +162,12 @@ impl ActiveServer {
         unable.collect()
     }
 
-    /// The guests that have no other path than the pool address `ip`.
+    /// A list of the guests that would lose a disk without the pool address `ip`, for a message. `None` if there are none.
     pub fn guests_only_at(&self, ip: IpAddr) -> Option<String> {
         let service = &self.parts.service;
         let sessions = service.sessions().into_iter().filter(|it| !it.discovery);
         let (lost, others): (Vec<_>, Vec<_>) = sessions.partition(|it| it.portal.ip() == ip);
-        // QEMU has no multipath: each of its sessions is another disk.
+        // QEMU has no multipath: each of its sessions is a separate disk. So its sessions at other addresses are no substitute.
         let of_qemu = service.sessions_of_qemu();
         let is_cut_off = |it: &&SessionInfo| {
             of_qemu.contains(it) || others.iter().all(|other| name_of(other) != name_of(it))

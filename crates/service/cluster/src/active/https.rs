@@ -61,7 +61,8 @@ impl ActiveServer {
         record.https.clone()
     }
 
-    /// Stores the CA's key if the standby offers it. Otherwise returns the key to the standby, if this server has it.
+    /// Handles a standby's exchange of the CA's private key. If the standby has sent the key, this stores it. Otherwise this
+    /// returns the key for the standby, if this server has it.
     pub(crate) fn exchange_ca_key(&self, theirs: KeyExchange) -> Result<Option<String>, Failure> {
         if self
             .known_servers()

@@ -1,4 +1,4 @@
-//! Which servers there are, and which one serves.
+//! Lists the servers and computers of the pool, and judges whether each standby could take over.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,7 +49,8 @@ impl ActiveServer {
             target_name: target_name_digest(&secret, &self.parts.target_name),
             in_use: match lacks_any {
                 true => self.features_in_use()?,
-                // The features in use matter only if some server lacks a feature.
+                // Skip this query if all servers understand all features. The result is only compared with the features that a
+                // standby lacks.
                 false => Default::default(),
             },
         })
@@ -102,7 +103,7 @@ impl ActiveServer {
         self.verdict(&says, age, &serving, Checked::Lately)
     }
 
-    /// How the pool is set up for failover.
+    /// A summary of how the pool is set up for failover: its servers, shared devices, pool addresses and paths.
     pub fn sharing(&self) -> Result<Sharing, Failure> {
         if !self.is_shared() {
             return Ok(Sharing {
@@ -128,8 +129,9 @@ impl ActiveServer {
         self.server_list_except(&[])
     }
 
-    /// Like [`Self::server_list`], but the active server's entry also has the addresses of removed servers. A fence agent does
-    /// not wait for a silent address that it finds in this list.
+    /// Like [`Self::server_list`], but the active server's entry also has the addresses of removed servers. A fence agent may
+    /// still be configured with such an address. If the address does not answer, the agent finds it in this list, and does not
+    /// wait for it.
     pub fn server_list_for_agents(&self) -> Result<Vec<ServerStatus>, Failure> {
         let removed = self.record.lock().removed_addresses.clone();
         let mut servers = self.server_list()?;

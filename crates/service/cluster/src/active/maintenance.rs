@@ -22,7 +22,8 @@ use crate::maintenance::{Action, Request, Seen, Step, Stored};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// How long a maintenance delays the repair for devices that are still missing after their server has restarted.
+/// A maintenance suspends the automatic repair for the devices of its computer. If some are still missing after that computer's
+/// daemon has restarted, the maintenance ends after this long, and the repair may begin.
 const DEVICE_PATIENCE: Duration = Duration::from_secs(60);
 
 /// The most names that a maintenance stores in each of its lists `accepted` and `expected`.
@@ -34,7 +35,7 @@ impl ActiveServer {
         self.record.lock().maintenance.clone()
     }
 
-    /// Shows, begins or cancels the maintenance of `server`, or else of this server.
+    /// Shows, begins or cancels the maintenance of `server`. `None` means this server.
     pub fn maintain(
         &self,
         server: Option<String>,
@@ -52,7 +53,7 @@ impl ActiveServer {
         })
     }
 
-    /// Carries out the request of an operator at any server.
+    /// Carries out a maintenance request. The operator may have given it at this server or at a standby.
     pub(crate) fn maintenance(
         &self,
         Request {
@@ -97,7 +98,7 @@ impl ActiveServer {
         })
     }
 
-    /// How far the maintenance of a computer has come, if it has one.
+    /// The state of the maintenance of the computer `server`. `None` if that computer is not in maintenance.
     pub(crate) fn maintenance_of(&self, server: &str) -> Option<MaintenanceState> {
         let stored = self.in_maintenance().filter(|it| it.server == server)?;
         Some(match stored.is_ready && server != self.name() {
@@ -106,7 +107,7 @@ impl ActiveServer {
         })
     }
 
-    /// The volumes and guests that may pause for the maintenance of a computer.
+    /// The names of the volumes and guests whose interruption the operator has accepted for the maintenance of `server`.
     pub(super) fn accepted_for(&self, server: &str) -> Vec<String> {
         let stored = self.in_maintenance().filter(|it| it.server == server);
         stored.map(|it| it.accepted).unwrap_or_default()
@@ -136,7 +137,8 @@ impl ActiveServer {
         Ok(())
     }
 
-    /// Replaces the stored maintenance. Returns false if it is no longer `old`.
+    /// Replaces the stored maintenance with `new`, provided that it still equals `old`. Returns whether `new` is stored
+    /// afterwards.
     fn replace_maintenance(&self, old: &Stored, new: Stored) -> Result<bool, Failure> {
         if new != *old {
             self.change_record(|record| {
@@ -178,7 +180,8 @@ impl ActiveServer {
             expected: Vec::new(),
         };
         let mut stored = self.in_maintenance();
-        // An earlier maintenance of the same server may be about to end.
+        // A stored maintenance of the same server is about to end if that server's daemon has restarted since. The new request
+        // replaces it, so that the request does not end with it.
         let is_replaced =
             |it: &Stored| it.server == server && it.has_restarted(new.process.as_deref());
         if stored.as_ref().is_none_or(is_replaced) {
@@ -257,7 +260,8 @@ impl ActiveServer {
         }
     }
 
-    /// Starts the periodic task that advances the stored maintenance. The repair is already on hold when this returns.
+    /// Starts the periodic task that advances the stored maintenance. Before this returns, it suspends the automatic repair for
+    /// the devices of the computer in maintenance.
     pub(crate) fn watch_maintenance(self: &Arc<Self>) -> Result<(), Failure> {
         self.hold_repair(self.in_maintenance().as_ref())?;
         let (this, mut back_since) = (Arc::clone(self), None);
@@ -276,7 +280,8 @@ impl ActiveServer {
         })
     }
 
-    /// Suspends the repair for the devices of the computer in maintenance. Returns whether all of those devices are present.
+    /// Suspends the automatic repair for the devices of the computer in maintenance, so that their copies are not rebuilt
+    /// elsewhere while it is away. Returns whether all of those devices are present.
     fn hold_repair(&self, stored: Option<&Stored>) -> Result<bool, Failure> {
         let mut devices = if stored.is_some() {
             self.device_infos()?
@@ -310,8 +315,8 @@ impl ActiveServer {
             now: Timestamp::now(),
             process: process.as_deref(),
             is_active: server == self.name(),
-            // After a takeover, wait for the standbys to report, which takes up to a second, and for their guests to log in
-            // again.
+            // Just after a takeover, an empty list of obstacles proves nothing. So wait for the standbys to report, which takes
+            // up to a second, and for their guests to log in again.
             can_go: self.reports_since().elapsed() > 2 * LOOK_EVERY && plan.obstacles.is_empty(),
             has_devices: has_devices
                 || back_since.is_some_and(|since| since.elapsed() > DEVICE_PATIENCE),
@@ -357,7 +362,7 @@ impl ActiveServer {
         Ok(Next::After(LOOK_EVERY))
     }
 
-    /// Adds the warning about a maintenance.
+    /// Adds a health warning to `findings` if a computer is in maintenance, and changes the advice about that computer's absence.
     pub fn add_maintenance(&self, findings: &mut Vec<Finding>) {
         let Some(Stored {
             server, is_ready, ..

@@ -1,4 +1,4 @@
-//! The active server: its view of the other servers, its notice to them, and the pool addresses.
+//! The active server: what it knows of the other servers, its notice to them, and the pool addresses.
 
 mod addresses;
 mod admit;
@@ -62,15 +62,15 @@ pub struct ActiveServer {
     record: StoredRecord,
     reports: Reports,
     addresses: OwnAddresses,
-    /// The certificate and the secret with which the other servers ask this one.
+    /// Holds the certificate and the secret that protect the requests of other servers to this one.
     responder: Responder,
-    /// Limits the number of tunnels that have connected to a portal, but have not presented the secret yet.
+    /// Limits the number of standbys' tunnels that have connected to a portal, but have not presented the notice's secret yet.
     handshakes: Arc<ConnectionLimit>,
-    /// Held from the creation of a CA until the record has it.
+    /// Serializes `https_on` and `https_off`. It is held from the creation of a CA until the pool's record has that CA.
     changing_https: Mutex<()>,
 }
 
-/// This server. See [`Start`] for the fields.
+/// The identity and the options of this server. [`Start`] documents the fields.
 struct Me {
     name: String,
     initiator: Initiator,
@@ -141,16 +141,18 @@ impl ActiveServer {
 
     /// The name of the other server from which this one took the pool over.
     pub fn predecessor(&self) -> Option<String> {
-        // A serving mark with the key 0 was written before the pool was shared, and has only a host name.
+        // The key 0 means that the previous serving mark was written before the pool was shared. Such a mark has only a host
+        // name, and names no other server of the pool.
         let before = self.before.as_ref().filter(|server| server.key != 0)?;
         (before.name != self.name()).then(|| before.name.clone())
     }
 
-    /// Closes the pool for the server with the key `heir`, or for any server if that is 0, and restarts the daemon.
+    /// Asks the daemon to close the pool and to restart. `heir` is the key of the server that should serve next, or 0 for any
+    /// server.
     pub(crate) fn leave(&self, reason: String, heir: u64) {
         if role::handle(Input::Leave) == Some(Action::Close) {
             daemon_process::restart::announce(heir == self.key());
-            // The daemon may be ending already.
+            // The send fails only if the daemon is ending already.
             let _ = self.orders.send(Order::StartAgain { reason, heir });
         }
     }
@@ -165,7 +167,7 @@ impl ActiveServer {
         self.me.membership.lock().set(pool)
     }
 
-    /// Records for the next start that this server is alone with its local disks.
+    /// Changes the state directory so that this server serves its local disks as a single server from its next start on.
     pub(crate) fn become_single(
         &self,
         list: &mut disks::device_list::DeviceList,
@@ -191,7 +193,8 @@ impl ActiveServer {
     /// Writes the notice for the standbys. The periodic work calls this too, because the list of devices can change.
     pub fn write_notice(&self) -> Result<(), Failure> {
         if self.is_shared() {
-            // The first standby may have just joined, so start checking the carriers.
+            // The task that checks the network carriers sleeps while the pool is not shared. The first standby may have just
+            // joined, so wake that task.
             self.parts.timer.wake(daemon_process::timer::Task::Carrier);
         }
         let https = self.follow_https();
@@ -225,14 +228,14 @@ impl ActiveServer {
             relies_on_standby: region_logs::relies_on_standby(&self.parts.pool),
         };
         let pool = Arc::clone(&self.parts.pool);
-        // This also writes the serving marks. It runs on the heartbeat reactor, so that the heartbeat never waits for a busy
-        // thread.
+        // Writing the notice also writes the serving marks. So it runs on the heartbeat reactor, where no busy thread can delay
+        // the heartbeat.
         let telling = move || async move { servers::tell_servers(&pool, notice.encode()).await };
         let told = on_reactor(&self.parts.heartbeat, telling)?;
         told.map_err(|error| Failure::failed(error.to_string()))
     }
 
-    /// Where other servers can connect to this one, in the order in which they try.
+    /// The addresses at which standbys can connect to this server, in the order in which the standbys try them.
     fn portals_for_standbys(&self) -> Vec<SocketAddr> {
         let mut all = self.detours();
         for portal in self.parts.service.portals() {
@@ -249,8 +252,9 @@ impl ActiveServer {
         all
     }
 
-    /// The key of the server that is to take over when this daemon stops, or 0 for any server. One is named if a device has no
-    /// reservations, because only a named server may then open the pool without powering this one off.
+    /// The key of the server that should take over when this daemon stops, or 0 for any server. A specific server is named if
+    /// some device has no reservations, because only a named server may then open the pool without powering this one off. It is a
+    /// standby that could take over, or else this server itself.
     pub fn heir(&self) -> u64 {
         if !self.is_shared() || servers::unreserved(&self.parts.pool).is_empty() {
             return 0;
@@ -264,14 +268,15 @@ impl ActiveServer {
         next.map_or_else(|| self.key(), |next| next.key)
     }
 
-    /// The digests of the options and alerts that must be the same on all servers.
+    /// The digests of this server's options and alert settings, which must be the same on all servers.
     pub(crate) fn digests(&self, secret: &str) -> Digests {
         self.me
             .options
             .digests(secret, &self.parts.credentials.alerts.list())
     }
 
-    /// Refuses cached writes in a shared pool. With several servers, an acknowledged write must survive the loss of one server.
+    /// Refuses the volume setting `Writes::Cached` in a shared pool. With several servers, an acknowledged write must survive the
+    /// loss of one server.
     pub fn check_writes(&self, writes: Option<Writes>) -> Result<(), Failure> {
         match writes {
             Some(Writes::Cached) if self.is_shared() => Err(Failure::refused(
@@ -320,8 +325,9 @@ pub(crate) fn methods_of(servers: &[KnownServer], key: u64) -> Vec<Method> {
     known.map_or_else(Vec::new, |server| server.methods.clone())
 }
 
-/// Waits up to 5 s for the lease to be in force, and fails otherwise. Without the lease, another server may be active by now, and
-/// may have unfenced a member that this server still lists as fenced.
+/// Waits up to 5 s for this server's lease to be valid, and fails otherwise. Without the lease, this server's answers may be
+/// wrong. For example, another server may be active by now, and may have unfenced a member that this server still lists as
+/// fenced.
 pub fn still_serves(pool: &Pool<Disk>) -> Result<(), Failure> {
     let (lease, limit) = (servers::lease(pool), Instant::now() + ANSWER_PATIENCE);
     while !lease.is_in_force(reactor::now()) {

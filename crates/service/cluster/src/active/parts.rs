@@ -1,4 +1,4 @@
-//! What the daemon gives to the active server.
+//! The parts of the daemon and the startup data from which an `ActiveServer` is built.
 
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
@@ -49,7 +49,7 @@ pub struct Parts {
     pub https: Arc<crate::https::PoolHttps>,
     /// The pool.
     pub pool: Arc<Pool<Disk>>,
-    /// Blocks other changes while the pool is imported, exported or joined.
+    /// The lock that blocks other changes while the pool is imported, exported or joined.
     pub pool_lock: Arc<PoolLock>,
     /// The logical units.
     pub target: Arc<Target<Disk>>,
@@ -69,7 +69,7 @@ pub struct Start {
     pub name: String,
     /// This server's identity as an iSCSI initiator.
     pub initiator: Initiator,
-    /// Its key, and whether it shares the pool.
+    /// This server's key, and the pool that it shares with other servers.
     pub membership: Membership,
     /// The channel on which this server asks the daemon to stop or restart.
     pub orders: mpsc::Sender<Order>,
@@ -91,6 +91,6 @@ pub trait FenceDomains: Send + Sync {
     fn is_fenced(&self, tenant: Option<&str>, initiator: &str) -> bool;
     /// The initiators of all members.
     fn initiators(&self) -> Vec<String>;
-    /// The certificates of the pool's CA, by `DOMAIN/MEMBER`.
+    /// The certificates that the pool's CA has issued to members of fence domains, each list with the name `DOMAIN/MEMBER`.
     fn certificates(&self) -> Vec<(String, Vec<tls::validity::Certificate>)>;
 }

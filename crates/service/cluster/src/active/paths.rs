@@ -1,4 +1,5 @@
-//! The paths through standbys: the numbers of their portals, and the tunnels that bring their guests.
+//! The guests' paths through standbys. A standby forwards each guest connection through a *tunnel* to the active server. The
+//! active server assigns the target ports of the standbys' portals, and accepts those tunnels.
 
 use std::io;
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
@@ -18,7 +19,7 @@ use crate::addresses::same_network;
 use crate::listen;
 use crate::target_ports::{Offered, Served};
 
-/// The most tunnels that are being opened at the portals at one time. Each has a thread.
+/// The most tunnels from standbys whose handshake may be in progress at one time. Each handshake has its own thread.
 pub(super) const HANDSHAKES_MAX: usize = 128;
 
 /// Whether `path` has a portal that is not on a loopback address.
@@ -52,12 +53,12 @@ impl ActiveServer {
             .collect()
     }
 
-    /// Whether standbys may forward their portals.
+    /// Whether standbys may forward their guests to this server. That needs a shared pool whose servers all support it.
     pub(super) fn takes_tunnels(&self) -> bool {
         self.is_shared() && self.parts.pool.may_write(Feature::Paths)
     }
 
-    /// This server's iSCSI and NVMe portals that are not pool addresses, with their numbers.
+    /// This server's iSCSI and NVMe portals that are not pool addresses, each with its target port or NVMe port identifier.
     fn own_offer(&self) -> Vec<(Offered, u16)> {
         let first = self.parts.service.portals().first().map(|it| it.address);
         let iscsi = self
@@ -91,8 +92,8 @@ impl ActiveServer {
             .collect()
     }
 
-    /// Numbers the portals that the standbys have reported, and accepts tunnels from them. Each number is stored durably before a
-    /// guest can register through that portal.
+    /// Assigns a target port or an NVMe port identifier to each portal that a standby has reported, and allows tunnels from those
+    /// portals. Each number is stored durably before a guest can register through that portal.
     pub fn follow_paths(&self) -> Result<(), Failure> {
         if !self.takes_tunnels() {
             self.parts.service.set_forwarding(Forwarding::default());
@@ -221,12 +222,12 @@ impl ActiveServer {
         paths
     }
 
-    /// Whether two servers have a portal that other computers can reach.
+    /// Whether at least two servers have a portal that is not on a loopback address.
     pub(super) fn has_paths(&self) -> bool {
         self.server_paths().into_iter().filter(is_reachable).count() > 1
     }
 
-    /// Opens the tunnel of a standby that has connected to a portal, on a thread of its own.
+    /// Accepts a tunnel from a standby that has connected to a portal. The handshake runs on a new thread.
     pub(crate) fn accept_tunnel(self: Arc<Self>, socket: TcpStream) -> io::Result<()> {
         let (from, closing) = (socket.peer_addr()?.ip(), socket.try_clone()?);
         let close: Close = Arc::new(move || drop(closing.shutdown(Shutdown::Both)));
@@ -286,9 +287,9 @@ impl Entrance for ActiveServer {
     }
 }
 
-/// Sorts a server's addresses so that the first is the one that guests most probably reach. Addresses in the network of a pool
-/// address come first. An address that is also in `others` belongs to a local bridge, and comes last. Otherwise, `links` come
-/// after the remaining addresses, with the preferred link last.
+/// Sorts a server's addresses `own` so that the first is the one that guests most probably reach. Addresses in the network of a
+/// pool address come first. An address that other servers have too (`others`) belongs to a local bridge, and comes last.
+/// Otherwise, the server's `links` come after its remaining addresses, with the preferred link last.
 fn sort_for_guests(own: &mut [IpAddr], links: &[IpAddr], others: &[IpAddr], pool: &[PoolAddress]) {
     own.sort_by_key(|address| {
         (

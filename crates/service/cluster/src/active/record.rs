@@ -12,7 +12,7 @@ use super::ActiveServer;
 use crate::notice::KnownServer;
 use crate::record::{Record, Unreadable};
 
-/// The record as the pool has stored it.
+/// This server's in-memory copy of the pool's stored record.
 pub(super) struct StoredRecord {
     current: Mutex<Record>,
     /// Why the stored record cannot be read.
@@ -30,7 +30,7 @@ impl StoredRecord {
         }
     }
 
-    /// The current record. Nothing may wait for a device while it is locked.
+    /// Locks the current record. The caller must not wait for device I/O while it holds the lock.
     pub(super) fn lock(&self) -> MutexGuard<'_, Record> {
         self.current.lock()
     }
@@ -58,10 +58,10 @@ impl ActiveServer {
         self.record.lock().moved_for_network
     }
 
-    /// Adds a server to the pool's record. That is durable when it returns.
+    /// Adds a server to the pool's record, or updates its entry. The change is durable when this returns.
     pub(crate) fn know(&self, server: &KnownServer) -> Result<(), Failure> {
         self.change_record(|record| {
-            // Ignore a report that was in flight when its server was removed. It must not add that server again.
+            // Ignore a server that was removed. A report that it sent before its removal must not add it again.
             if !record.removed.contains(&server.key) {
                 record.put(server);
             }
@@ -73,7 +73,8 @@ impl ActiveServer {
         let _changing = self.record.changing.lock();
         let mut record = self.record.lock().clone();
         change(&mut record);
-        // A feature is withheld before the record names a server that lacks it, and allowed only after the record is durable.
+        // The pool must not use a feature that a recorded server lacks. So forbid the new record's missing features before it is
+        // stored, and allow features again only after it is durable.
         self.withhold_features(Some(&record));
         let (pool, kept) = (Arc::clone(&self.parts.pool), record.clone());
         self.run(move || async move { kept.keep(&pool).await })?
@@ -101,12 +102,13 @@ impl ActiveServer {
     pub(super) fn stored_record(&self) -> Result<Record, Failure> {
         let pool = Arc::clone(&self.parts.pool);
         let record = self.run(move || async move { Record::load(&pool).await })?;
-        // An unreadable record is never overwritten, and health reports it.
+        // Remember why the record is unreadable, for health. The empty default is safe, because `Record::keep` never overwrites
+        // an unreadable record.
         *self.record.problem.lock() = record.as_ref().err().map(Unreadable::to_string);
         Ok(record.unwrap_or_default())
     }
 
-    /// Reads the pool's record at the start, for [`ActiveServer::record_finding`].
+    /// Reads the pool's record at startup, only so that [`ActiveServer::record_finding`] can report it if it is unreadable.
     pub(crate) fn check_record(&self) -> Result<(), Failure> {
         self.stored_record().map(drop)
     }

@@ -20,7 +20,7 @@ use crate::proof::Sender;
 pub(crate) struct Heard {
     pub says: Sender,
     pub at: Instant,
-    /// The counter of the latest heartbeat that the standby had seen.
+    /// The counter in the latest serving mark that the standby had read when it sent the report.
     pub counter: u64,
 }
 
@@ -28,7 +28,7 @@ pub(crate) struct Heard {
 pub(super) struct Reports {
     /// The last report of each standby, by its name.
     heard: Mutex<BTreeMap<String, Heard>>,
-    /// Since when reports are collected.
+    /// When this server began to collect reports: at its start, or at the last change of the secret.
     since: Mutex<Instant>,
     /// The copies of the event logs. Created at the first exchange of events with a standby.
     events: OnceLock<Copies>,
@@ -71,8 +71,8 @@ impl ActiveServer {
         found
     }
 
-    /// Waits up to `VALID` until each reporting standby has proven that it can use a new device. Until then, a takeover might
-    /// lack data that has moved to that device.
+    /// Waits up to `VALID` until each reporting standby has reported that it can use the new `device`. Until then, a standby that
+    /// took over could lack data that has moved to that device.
     pub fn wait_until_standbys_use(&self, device: Uuid) -> Result<(), Failure> {
         if !self.is_shared() {
             return Ok(());
@@ -86,7 +86,7 @@ impl ActiveServer {
                 .is_some_and(|it| it.still.contains(&device));
             heard.at.elapsed() < VALID && (is_still || !heard.says.devices.contains(&device))
         };
-        // `health` names a standby that takes longer.
+        // A timeout is not an error here, because `health` reports a standby that cannot use a device.
         let deadline = Instant::now() + VALID;
         while self.reports.heard.lock().values().any(lacks_it) && Instant::now() < deadline {
             std::thread::sleep(super::LOOK_AGAIN);
@@ -94,12 +94,12 @@ impl ActiveServer {
         Ok(())
     }
 
-    /// When this standby has reported last.
+    /// When the standby `name` last reported.
     pub(crate) fn reported_at(&self, name: &str) -> Option<Instant> {
         self.reports.heard.lock().get(name).map(|heard| heard.at)
     }
 
-    /// Since when reports are collected.
+    /// When this server began to collect reports: at its start, or at the last change of the secret.
     pub(crate) fn reports_since(&self) -> Instant {
         *self.reports.since.lock()
     }
@@ -116,15 +116,15 @@ impl ActiveServer {
         self.reports.heard.lock().remove(name);
     }
 
-    /// Changes the secret of the servers. The reports are forgotten, because their digests were made with the old one. The
-    /// standbys report again within a second.
+    /// Replaces the secret with which standbys authenticate. The stored reports are dropped, because the digests of options in
+    /// them were keyed with the old secret. The standbys report again within a second.
     pub(crate) fn set_secret(&self, secret: String) {
         self.responder.set_secret(secret);
         self.reports.heard.lock().clear();
         *self.reports.since.lock() = Instant::now();
     }
 
-    /// Copies the new events of a standby, and answers with those that it lacks.
+    /// Stores the new events in a standby's message, and returns a message with the events that the standby lacks.
     pub(crate) fn exchange_events(&self, theirs: &Message) -> Result<Message, Failure> {
         // Fail at once if the state directory hangs. The standby keeps asking, and each request would leave another blocked
         // thread.

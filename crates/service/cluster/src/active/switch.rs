@@ -20,9 +20,10 @@ const PREPARE_PATIENCE: Duration = Duration::from_secs(30);
 /// How long a server that has closed the pool spends notifying the standbys. It is short, because the successor needs this
 /// server's disks, which are lent again only after the restart.
 const TELL_PATIENCE: Duration = Duration::from_millis(50);
-/// How long a switch waits for a new proof.
+/// How long a switch waits for the chosen standby to send a new proof that it can take over.
 const PROOF_PATIENCE: Duration = Duration::from_secs(10);
-/// How long a standby whose proofs fail may take to send a good one: it may have started a moment ago.
+/// The shorter wait of a switch while the chosen standby's proofs show that it cannot take over. The switch does not fail at
+/// once, because that standby may have started a moment ago.
 const FAULT_PATIENCE: Duration = Duration::from_secs(3);
 
 impl ActiveServer {
@@ -43,7 +44,8 @@ impl ActiveServer {
                 )),
             );
         }
-        // Just after a switch, the former server has not reported yet.
+        // Just after a switch, the previous active server has not reported as a standby yet. So wait for its proof too, although
+        // it is not listed as a standby.
         let proven = if server.state == FailoverState::Standby
             || self.reports_since().elapsed() < FAULT_PATIENCE
         {
@@ -77,7 +79,8 @@ impl ActiveServer {
     /// The preparation takes longer than 30 s.
     pub fn prepare_to_leave(&self) -> Result<(), Failure> {
         let (pool, (report, done)) = (Arc::clone(&self.parts.pool), mpsc::channel());
-        // The task continues after a timeout, because an abandoned write would take a slow device out of use.
+        // The task is detached, and continues after the timeout below. Cancelling it would abandon its writes, which would take a
+        // device out of use that is only slow.
         drop(self.parts.background.spawn(move || async move {
             opening::ended(&pool).await;
             Box::pin(pool.prepare_to_close()).await;
@@ -115,7 +118,7 @@ impl ActiveServer {
         let _ = done.recv_timeout(TELL_PATIENCE);
     }
 
-    /// Leaves the pool to the server with this name and key, and stands by.
+    /// Closes the pool so that the server `to`, whose key is `heir`, takes over. This daemon restarts as a standby.
     pub(crate) fn hand_over(&self, to: &str, heir: u64) {
         self.leave(format!("{to} is to serve"), heir);
     }
@@ -125,8 +128,8 @@ impl ActiveServer {
         self.leave(reason.to_owned(), 0);
     }
 
-    /// Waits for a good proof that the standby has made after this call began. Such a proof names a later heartbeat. Returns the
-    /// standby's key, or the reason why it cannot serve.
+    /// Waits until the standby `name` sends a proof that it can take over. The proof must name a heartbeat that was written after
+    /// this call began, which shows that the proof is new. Returns the standby's key, or the reason why it cannot serve.
     fn await_proof(&self, name: &str) -> Result<Result<u64, String>, Failure> {
         let ((_, next_counter), begun) = (servers::last_sign(&self.parts.pool), Instant::now());
         let mut judged = None;
@@ -145,8 +148,8 @@ impl ActiveServer {
             judged = Some(heard.at);
             let mut serving = self.serving_facts()?;
             serving.paused = self.accepted_for(self.name());
-            // The kernel does not let this daemon restart while one of its disks hangs. After the switch, all its disks would be
-            // missing.
+            // A switch restarts this daemon, but the kernel blocks that restart while a local disk hangs. This server could then
+            // lend none of its disks, so the standby must be able to serve without them.
             if let Some(disk) = devices::hung_local_disk(&self.parts.pool) {
                 let verdict = self.verdict_after_failure(&heard.says, Duration::ZERO, &serving)?;
                 if !verdict.automatic {
@@ -158,8 +161,8 @@ impl ActiveServer {
             }
             let judge = |checked| self.verdict(&heard.says, Duration::ZERO, &serving, checked);
             let verdict = judge(Checked::Now)?;
-            // A takeover would wait for a device that answers late, until the standby gives up on that device. So do not switch
-            // yet.
+            // Do not switch while a device has missed the standby's latest check. The takeover would wait for that device until
+            // the standby gave up on it.
             let proof = heard.says.proof.as_ref();
             let is_late = |device| proof.is_some_and(|it| !it.answering.contains(device));
             if heard.says.devices.iter().any(is_late) {

@@ -43,7 +43,7 @@ const ANNOUNCED_AFTER: [Duration; 6] = [
     Duration::from_millis(500),
     Duration::from_secs(1),
     Duration::from_secs(2),
-    // The previous server may have kept the address until now.
+    // The previous active server may still have had the address during the earlier announcements, so two late ones follow.
     Duration::from_secs(4),
     Duration::from_secs(8),
 ];
@@ -117,13 +117,13 @@ struct Held {
 /// Keeps the pool addresses assigned to this server while it has the lease.
 pub struct Addresses {
     held: Arc<Mutex<Vec<Held>>>,
-    /// Renews the addresses. It is parked while there are none.
+    /// The thread that renews the addresses. It is parked while there are no addresses.
     thread: std::thread::Thread,
 }
 
 impl Drop for Addresses {
     fn drop(&mut self) {
-        // The thread ends when it finds the list gone.
+        // The thread has only a weak reference to the list. Dropping the list and waking the thread makes it end.
         self.held = Arc::default();
         self.thread.unpark();
     }
@@ -254,7 +254,8 @@ impl Held {
         let due = ANNOUNCED_AFTER.get(self.announced);
         if due.is_some_and(|due| self.since.elapsed() >= *due) {
             self.announced += 1;
-            // A host that misses the announcement asks for the address itself when its cache entry expires.
+            // A failure is only logged. A host that misses the announcement asks for the new MAC address when its cache entry
+            // expires.
             if let Err(error) = announce::announce(interface, address.address) {
                 tracing::warn!(address = %address.address, %error, "a pool address could not be announced");
             }

@@ -34,7 +34,8 @@ pub(super) struct Interface {
     pub(super) mac: [u8; 6],
     /// The IP addresses, with their prefix lengths.
     pub(super) addresses: Vec<(IpAddr, u8)>,
-    /// The addresses whose lifetime is longer than that of a pool address. They come from the network configuration.
+    /// The addresses from the computer's own network configuration. They are recognized by a lifetime longer than that of a pool
+    /// address.
     pub(super) configured: Vec<IpAddr>,
     /// The interface is up and has a carrier.
     pub(super) has_carrier: bool,
@@ -84,7 +85,7 @@ impl Netlink {
                     _ if part.header.sequence_number != self.sequence => {}
                     NetlinkPayload::InnerMessage(Needed(inner)) => found.extend(inner),
                     NetlinkPayload::Done(_) => return Ok(found),
-                    // An acknowledgement is an error without a code.
+                    // Netlink sends an acknowledgement as an error message without an error code.
                     NetlinkPayload::Error(error) => {
                         return match error.code {
                             None => Ok(found),
@@ -135,8 +136,9 @@ impl Netlink {
         let mut message = on_interface(interface, address, prefix);
         let mut life = CacheInfo::default();
         life.ifa_valid = seconds;
-        // The kernel avoids a deprecated IPv6 address as the source of new connections (RFC 6724 5, rule 3), and still accepts
-        // connections to it. This server's own sessions must not depend on an address that moves.
+        // A preferred lifetime of 0 marks an IPv6 address as deprecated. The kernel then avoids it as the source of new
+        // connections (RFC 6724 5, rule 3), and still accepts connections to it. This server's outgoing connections must not use
+        // an address that moves to another server.
         life.ifa_preferred = if address.is_ipv6() { 0 } else { seconds };
         message.attributes.push(AddressAttribute::CacheInfo(life));
         if address.is_ipv6() {

@@ -1,7 +1,8 @@
 //! Detects a network layout in which the failure of one cable stops all guests.
 //!
-//! The cable carries the guests and every link to the other server. The active server still reaches the witness on another
-//! network, so it keeps the pool. The standby can neither forward the guests nor take over.
+//! In that layout, one cable of the active server carries the guests' traffic and every link to the other server. If it fails,
+//! the active server still reaches the witness on another network, so it keeps the majority and stays active. The standby can
+//! neither forward the guests nor take over.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
@@ -57,7 +58,7 @@ impl Layout {
                 .find(|it| it.addresses.iter().any(is_near));
             near.or_else(|| having(source_for(*link)?))
         };
-        // An address that both computers have is that of a local bridge.
+        // Skip a witness address that this computer has too. It belongs to a local bridge, such as docker0, on each of them.
         let remote = self
             .witness
             .iter()

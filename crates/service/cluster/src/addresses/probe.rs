@@ -1,5 +1,5 @@
-//! Whether another computer uses an address. The kernel asks on the link, by ARP (RFC 826) or neighbour discovery (RFC 4861 7.2),
-//! and notes the answer in its neighbour table.
+//! Checks whether another host uses an IP address. The kernel asks on the local network, by ARP (RFC 826) or neighbour discovery
+//! (RFC 4861 7.2), and stores the answer in its neighbour table.
 
 use std::io;
 use std::net::IpAddr;
@@ -15,7 +15,7 @@ use super::netlink::{Interface, Netlink};
 const PATIENCE: Duration = Duration::from_millis(1300);
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
-/// The hardware address of the computer that answers for `address` on its interface; `None` if no computer does.
+/// The hardware address of the host that answers ARP or neighbour discovery for `address`. `None` if no host answers.
 ///
 /// # Errors
 /// No interface is suitable, or the kernel refuses.

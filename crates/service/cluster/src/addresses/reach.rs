@@ -1,4 +1,5 @@
-//! A standby tries the pool addresses, as a guest would. In a pool without one, it tries the portals of the active server.
+//! A standby tests the pool addresses by connecting to them, as a guest would. In a pool without such an address, it tests the
+//! portals of the active server.
 //!
 //! A carrier does not prove that packets arrive. If a pool address does not answer, the fault is at the active server, at the
 //! standby, or between them. To tell which, the standby checks by ARP or neighbour discovery whether it reaches the guests and
@@ -20,14 +21,16 @@ use crate::notice::Notice;
 
 /// The interval between the starts of two rounds of attempts.
 const TRY_EVERY: Duration = Duration::from_secs(1);
-/// TCP repeats its first packet after a second, so one lost packet is tolerated.
+/// The timeout of a connection attempt. TCP repeats its first packet after a second, so one lost packet is tolerated.
 const CONNECT: Duration = Duration::from_millis(1500);
-/// An address is reported when it has not answered for this long. After a failover, the new server needs less time to take it.
+/// An address is reported as failed when it has not answered for this long. A new active server assigns the address sooner than
+/// that, so a failover causes no report.
 const UNANSWERED: Duration = Duration::from_secs(3);
-/// The padding of a large probe. It makes the first packet as large as the network allows.
+/// The bytes of padding in a large probe, which tests the MTU. They make the probe's first packet as large as the network allows.
 const LARGE_BYTES: usize = 9216;
 const SMALL_BYTES: usize = 16;
-/// After so many rounds in which only the small probe was answered, large packets count as dropped.
+/// The standby reports that large packets are dropped after this many consecutive rounds in which only the small probe was
+/// answered.
 const LOSSES: u32 = 3;
 /// How many guests are remembered for each pool address.
 const GUESTS_MAX: usize = 8;
@@ -36,9 +39,10 @@ const GUESTS_MAX: usize = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     PoolAddress,
-    /// The only portal of the active server on shared disks. The standby forwards its guests there.
+    /// The active server's only portal, in a pool of shared disks. It must answer, because the standby forwards its guests there.
     NeededPortal,
-    /// The servers also have links or other portals, so a firewall may deliberately block this portal between them.
+    /// A portal that need not answer. The servers also have links or other portals, so a firewall may deliberately block this
+    /// portal between them.
     OptionalPortal,
 }
 
@@ -64,19 +68,20 @@ fn targets(notice: &Notice, has_links: bool) -> Vec<(PoolAddress, Kind)> {
     of_pool.chain(portals.map(|it| (it, kind))).collect()
 }
 
-/// One pool address or portal.
+/// A pool address or portal that the standby tests, with the results so far.
 #[derive(Clone)]
 struct Tried {
     address: PoolAddress,
     kind: Kind,
-    /// The guests that were connected to it, the latest first. They stay known when their connections have ended.
+    /// The guests that were connected to this address, the latest first. If the address fails, the standby checks whether it
+    /// still reaches them. So they stay listed after their connections have ended.
     guests: Vec<IpAddr>,
     failing_since: Option<Instant>,
     attempt: Option<Attempt>,
-    /// This computer has no address of its own in that network, so there will be no result.
+    /// This computer has no address of its own in the network of `address`, so it cannot test that address.
     is_off_link: bool,
-    /// The active server closes a probe's connection without logging a warning. Versions up to 0.1.2 treat a probe as a bad
-    /// login.
+    /// Whether probes for the MTU may be sent. The active server must be newer than 0.1.2, because older versions log a probe as
+    /// a bad login.
     takes_probes: bool,
     /// The rounds in a row in which only the small probe was answered.
     losses: u32,
@@ -84,14 +89,14 @@ struct Tried {
 
 #[derive(Default)]
 struct State {
-    /// The opening of the pool that the results are about.
+    /// The number of the pool's opening to which the results belong. A failover changes it, and the results are then discarded.
     opening: u64,
-    /// The addresses of all servers. They are neither guests nor gateways.
+    /// The addresses of all servers. An answer from one of them does not count as an answer from a guest or a gateway.
     servers: Vec<IpAddr>,
     tried: Vec<Tried>,
 }
 
-/// Tries the pool addresses in a thread, which ends when this is dropped.
+/// Tests the pool addresses periodically on a thread. The thread ends when this value is dropped.
 #[derive(Default)]
 pub struct Reach {
     state: Arc<Mutex<State>>,
@@ -181,7 +186,8 @@ fn is_probe_answered(mut socket: TcpStream, filler_bytes: usize) -> bool {
     !answer.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
 }
 
-/// Whether `portal` answers a small probe, but no large one on `socket`. A server that is only busy answers neither.
+/// Whether a large probe on `socket` gets no answer, while a small probe on a new connection to `portal` does. The small probe
+/// rules out a server that is only busy, which would answer neither.
 fn loses_large_packets(socket: TcpStream, portal: SocketAddr) -> bool {
     !is_probe_answered(socket, LARGE_BYTES)
         && TcpStream::connect_timeout(&portal, CONNECT)
@@ -212,7 +218,8 @@ fn keep_trying(state: &Weak<Mutex<State>>) {
                 Err(error) if tried.kind == Kind::PoolAddress => {
                     tracing::warn!(%address, %error, "a pool address could not be tried");
                 }
-                // Only pool addresses require netlink and CAP_NET_ADMIN.
+                // This is no warning: a daemon without pool addresses need not have netlink and CAP_NET_ADMIN, which the test
+                // uses.
                 Err(error) => tracing::debug!(%address, %error, "a portal could not be tried"),
             }
             let mut state = state.lock();
@@ -263,7 +270,7 @@ impl Tried {
         if self.failing_since.get_or_insert(begun).elapsed() < UNANSWERED {
             return Ok(());
         }
-        // An address that must answer is reported even if the kernel refuses to ask for the neighbours.
+        // Store the failure of a required address now, so that it is reported even if the checks of the neighbours below fail.
         let must_answer = self.kind != Kind::OptionalPortal;
         self.attempt = must_answer.then(|| attempt.clone());
         let mut others = here.netlink.gateways(interface.index)?;
@@ -273,7 +280,8 @@ impl Tried {
         let answered = probe::answering(&mut here.netlink, &interface, &asked)?;
         attempt.sees_server = answered.contains(&ip);
         attempt.reaches = answered.into_iter().find(|other| *other != ip);
-        // A tunnel has no neighbours, so a dead network looks like a firewall there.
+        // An optional portal is reported only if the network is dead, which shows as no answer to ARP or neighbour discovery. An
+        // interface without a MAC address, such as a tunnel, has no ARP, so a dead network cannot be told from a firewall there.
         let is_dead = !attempt.sees_server && interface.mac != [0; 6];
         self.attempt = (must_answer || is_dead).then_some(attempt);
         Ok(())

@@ -1,4 +1,4 @@
-//! Whether this computer can offer the addresses of a pool to initiators. Nothing here changes anything.
+//! Checks whether this computer could serve initiators at the pool addresses and at its portals. The checks change nothing.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -15,7 +15,8 @@ pub fn link_problems(addresses: &[PoolAddress]) -> Vec<String> {
     with_interfaces(addresses, link_problem)
 }
 
-/// Whether one of these addresses names no interface, and this computer has none in its network.
+/// Whether some pool address has no interface to go on: it is not configured with an interface name, and no interface of this
+/// computer is in its network.
 pub fn lacks_network(addresses: &[PoolAddress]) -> bool {
     let mut unnamed = addresses.iter().filter(|it| it.interface.is_none());
     !addresses.is_empty()
@@ -32,7 +33,8 @@ pub fn portal_problems(portals: &[SocketAddr]) -> Vec<String> {
     if public.is_empty() || public.iter().any(|it| it.ip().is_unspecified()) {
         return Vec::new();
     }
-    // A daemon without pool addresses may not be allowed to use netlink. The trial bind below still detects a missing address.
+    // A daemon without pool addresses may not be allowed to use netlink. The list of interfaces is then empty, but `is_absent`
+    // still detects a missing address by trying to bind it.
     let interfaces = Here::look().map(|here| here.interfaces).unwrap_or_default();
     without_carrier(&public, &interfaces)
 }
@@ -180,7 +182,8 @@ fn conflict(address: &PoolAddress, interfaces: &[Interface]) -> Option<String> {
     ))
 }
 
-/// Binds a socket as a portal does, and closes it without listening. A `foreign` address need not be on this computer yet.
+/// Tests whether `portal` can be bound, and closes the socket without listening. With `foreign`, the address need not be assigned
+/// to this computer yet.
 fn try_bind(portal: SocketAddr, foreign: bool) -> io::Result<()> {
     let family = match portal {
         SocketAddr::V4(_) => AddressFamily::INET,

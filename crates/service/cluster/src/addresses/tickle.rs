@@ -1,8 +1,9 @@
 //! Resets the TCP connections that initiators had to the previous active server.
 //!
 //! A server that dies sends no reset. An initiator would learn of the failover only from its next retransmission or ping, which
-//! can be seconds away. So the new server sends each old connection an ACK with a wrong number, a *tickle ACK*. The initiator's
-//! kernel answers with the right number (RFC 9293 3.10.7.4), and this server's kernel answers that with a reset.
+//! can be seconds away. So the new server sends an ACK with a wrong sequence number on each old connection, a *tickle ACK*. The
+//! initiator's kernel answers with an ACK that has the right numbers (RFC 9293 3.10.7.4). This server's kernel does not know the
+//! connection, so it answers that ACK with a reset.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -68,7 +69,7 @@ fn tickle(connection: &Connection) -> io::Result<()> {
         SocketFlags::CLOEXEC,
         Some(ipproto::TCP),
     )?;
-    // A raw socket has no ports.
+    // The addresses of a raw socket have the port 0. The real ports are in the TCP header that `segment` builds.
     let [from, to] =
         [connection.portal, connection.initiator].map(|it| SocketAddr::new(it.ip(), 0));
     bind(&socket, &from)?;
@@ -116,7 +117,8 @@ mod tests {
 
     use super::*;
 
-    /// Linux drops a segment with a wrong checksum, and answers any other ACK to a listening port with a reset.
+    /// Linux drops a segment with a wrong checksum, and answers any other ACK to a listening port with a reset. So a reset shows
+    /// that the checksum is right.
     #[test]
     #[ignore = "needs root and IPv6"]
     fn linux_accepts_the_segment() {
@@ -136,7 +138,8 @@ mod tests {
             sockopt::set_socket_timeout(&raw, sockopt::Timeout::Recv, Some(patience)).unwrap();
             let (portal, initiator) = (ours.local_addr().unwrap(), theirs.local_addr().unwrap());
             let ports = [initiator.port().to_be_bytes(), portal.port().to_be_bytes()].concat();
-            // The socket gets all segments of this address, and may drop some.
+            // The raw socket gets all TCP segments for this address, and may drop some. So the loop repeats until it sees the
+            // answer.
             bind(&raw, &SocketAddr::new(portal.ip(), 0)).unwrap();
             let (begun, mut packet) = (Instant::now(), [0; 64]);
             while packet[ip_header_bytes..][..4] != ports {

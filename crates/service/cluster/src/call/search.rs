@@ -18,7 +18,7 @@ const PATIENCE: Duration = Duration::from_secs(12);
 /// Which devices of the pool are looked for.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Search {
-    /// The devices that belong in that server; `None` if they are not known.
+    /// The UUIDs of the devices that the searching server should have. `None` if they are not known, and then any device matches.
     pub among: Option<Vec<Uuid>>,
     /// The devices that were found already.
     pub except: Vec<Uuid>,

@@ -1,4 +1,4 @@
-//! The computers as an operator sees them.
+//! Builds the list of the pool's computers that operators see.
 
 use api::model::{Computer, ComputerRole, Reachability, RiskCause};
 use links::{Links, Peer, Roster};

@@ -1,4 +1,4 @@
-//! The disks and files of any server of the pool.
+//! Lists and describes the disks of any server of the pool, and creates and deletes device files there.
 
 use std::path::Path;
 use std::time::Duration;
@@ -69,7 +69,8 @@ pub fn available(links: &Links, name: Option<&str>) -> Result<Vec<AvailableDisk>
     })
 }
 
-/// The facts about the disks below `place`, from the server or witness that has it. It blocks.
+/// The facts about the physical disks that store `place`. They come from the server or witness that has that path. This call
+/// blocks.
 ///
 /// # Errors
 /// That server does not answer, or runs a version without this request.
@@ -85,7 +86,8 @@ pub fn facts(links: &Links, place: &Path, smart: Smart) -> Result<DiskFacts, Fai
     let Some(mut channel) = connect(links, &links.peer(&computer)?, patience)? else {
         return Ok(facts::here(links.state(), &links.lent_path(path)?, smart));
     };
-    // That version would close the connection, which looks like a crash.
+    // A daemon with version 1 of the link protocol does not know this request. It would close the connection, which looks like a
+    // crash.
     if channel.version() == Version::One {
         let message =
             format!("{computer} runs an older version, which does not describe its disks");

@@ -1,4 +1,5 @@
-//! Invitations: the line that an operator pastes, and `STATE/invitations.json` with those that are still open.
+//! Invitations to join a pool of local disks. An operator pastes an invitation as one line on the new computer. The inviting
+//! server keeps those that have not expired in `STATE/invitations.json`.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::Path;
@@ -18,7 +19,7 @@ const FILE: StateFile<Vec<Issued>> =
     StateFile::new("invitations.json").advice("remove it, and invite the server or witness again");
 /// The longest time for which an invitation is valid.
 pub const VALID_MAX_SECONDS: u64 = 24 * 3600;
-/// The most invitations that are open. A new one replaces the oldest.
+/// The most unexpired invitations that are stored. Beyond that, a new invitation replaces the oldest.
 const MOST_OPEN: usize = 16;
 /// The most links of a computer.
 pub const MOST_LINKS: usize = 8;
@@ -99,7 +100,8 @@ pub struct Issued {
     pub expires: Timestamp,
     /// Whether the computer becomes a witness.
     pub is_witness: bool,
-    /// Whether the links are encrypted. It only counts for the invitation of a pool's second computer.
+    /// Whether the pool's links are to be encrypted. Only the invitation of the pool's second computer decides that, and later
+    /// ones ignore it.
     pub encrypted: bool,
     /// The server whose name and disks the computer takes over, because it was reinstalled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -108,7 +110,7 @@ pub struct Issued {
     used_by: Option<Fingerprint>,
 }
 
-/// A server as it was when the invitation for its successor was made.
+/// The identity of the server that a reinstalled computer is invited to replace, as of the time of the invitation.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Replaced {
     /// Its name.

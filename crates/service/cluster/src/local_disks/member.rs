@@ -1,6 +1,7 @@
 //! What a computer does to its own state directory when it joins a pool of local disks, starts as a member, and leaves.
 //!
-//! The roster decides: a computer is a member exactly if it has one. The other files are made to match it at every start.
+//! A computer is a member of the pool if and only if its state directory has a roster. At every start, the other state files are
+//! changed to match the roster.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -20,7 +21,8 @@ use crate::local_disks::invitation::{Invitation, MOST_LINKS};
 use crate::proof::Sender;
 use crate::{Membership, addresses};
 
-/// How long the active server may take to admit a computer. It makes every volume durable first.
+/// How long the active server may take to admit a computer. At the first join, it must first switch every volume to durable
+/// writes.
 const ADMISSION: Duration = Duration::from_secs(120);
 
 /// Describes this computer for the roster. The pool addresses are left out of its links.

@@ -42,7 +42,7 @@ pub struct Found {
     lossy: BTreeSet<SocketAddr>,
     /// The links that drop large packets. They count as down.
     dropping: Vec<SocketAddr>,
-    /// The checked computer has said that this computer is not a member of the pool.
+    /// The checked computer has answered that the checking computer is not a member of the pool.
     disowns: bool,
     /// When the checked computer last said that it serves the pool.
     served: Option<Instant>,
@@ -108,8 +108,8 @@ impl Found {
             if self.dropping.contains(link) {
                 self.links.insert(*link, FAILURES);
             } else if before.link_works(link) == Some(false) {
-                // The link was down. Keep it for one more round even if it is not checked by itself, so that its return is
-                // logged.
+                // The link was down. Give it an entry without failures even if this round has not checked it individually, so
+                // that the event `LinkUp` is recorded below.
                 self.links.entry(*link).or_insert(0);
             }
         }
@@ -173,7 +173,7 @@ impl Probes {
         })
     }
 
-    /// A server that does not answer this computer, but does answer a third one.
+    /// The name of a server that this computer cannot reach, but that a third computer can.
     pub fn server_behind_cut_link(&self) -> Option<String> {
         let is_down = |peer: &Peer| {
             self.of(&peer.name)
@@ -213,7 +213,8 @@ impl Probes {
             let ask = |mut channel: links::Channel| channel.ask(&peer.name, &Call::StateDirectory);
             let fault = match self.links.call(peer).and_then(ask) {
                 Err(failure) if failure.kind == FailureKind::Unreachable => continue,
-                // An older version does not know this request. A fault then shows only as errors of the witness's device.
+                // An older version does not know this request, so an error counts as no fault. A fault of such a witness shows
+                // only as I/O errors of its device.
                 answer => answer.unwrap_or_default(),
             };
             if let Some(found) = self.found.lock().get_mut(&peer.name) {
@@ -278,7 +279,8 @@ impl Probes {
                 || self.found.lock().values().any(|found| found.disowns))
     }
 
-    /// For a witness: the server that has last said that it serves, and how long ago.
+    /// The server that most recently answered that it is active, and how long ago it did. A witness uses this, because it does
+    /// not read the serving marks.
     pub fn serving(&self) -> Option<(String, Duration)> {
         let found = self.found.lock();
         let served = found
@@ -293,7 +295,8 @@ impl Probes {
             return;
         };
         self.links.offer_callbacks();
-        // The description may include pool addresses. The active server removes them before it updates the roster.
+        // This description may list pool addresses among this computer's links. The active server removes those before it updates
+        // the roster.
         let me = member::describe(&self.links, &known.name, known.is_witness, &[])
             .unwrap_or_else(|_| known.clone());
         self.found
@@ -318,8 +321,8 @@ impl Probes {
                 });
                 of_servers.extend((!peer.is_witness).then_some(check));
             }
-            // A takeover waits for `heed_servers`, and must not wait for a silent witness. So only the checks of servers are
-            // joined here. A check that has panicked has already printed its message.
+            // Wait only for the checks of servers before calling `heed_servers`. A takeover needs the result of that call, and
+            // must not be delayed by a witness that does not answer. A check that has panicked has already printed its message.
             of_servers.into_iter().for_each(|check| drop(check.join()));
             self.heed_servers(&roster);
         });
@@ -338,7 +341,8 @@ impl Probes {
         let mut all = self.found.lock();
         let found = all.get_mut(&peer.name)?;
         let facts = self.link_facts(peer, found);
-        // Two links may share a cable, so a link that was lossy recently is not used as a spare.
+        // Two links may share a cable, and then lose packets together. So a link that has lost packets recently is not used as a
+        // spare.
         link::spares(&facts)
             .map(|it| peer.links[it])
             .find(|link| !found.lossy.contains(link))
@@ -359,8 +363,8 @@ impl Probes {
         let was_lossy = found
             .get(&peer.name)
             .is_some_and(|it| it.lossy.contains(address));
-        // A bad cable of this computer affects its links to all others, but shows on one link a little sooner. So any recent loss
-        // counts if a link to another computer is already lossy.
+        // A bad cable of this computer affects its links to all other computers, but one of those links is classed as lossy a
+        // little sooner. So if a link to another computer is already lossy, any recent loss on this link is reported too.
         let is_suspect = seen.quality.has_lost_lately
             && found
                 .iter()
@@ -379,7 +383,8 @@ impl Probes {
         let mut servers = roster.computers.iter().filter(|peer| !peer.is_witness);
         let is_disowned =
             servers.any(|peer| self.of(&peer.name).is_some_and(|found| found.disowns));
-        // The result is sticky: this server must not serve the pool even after the server that said so has stopped.
+        // Once set, the flag stays set. This server must not serve the pool even after the server that reported the removal has
+        // stopped.
         let is_disowned = is_disowned || self.links.is_disowned() == Some(true);
         self.links.set_disowned(is_disowned);
         if is_disowned && self.links.term().is_some() {
@@ -387,8 +392,9 @@ impl Probes {
         }
     }
 
-    /// Sends the roster to `peer`, over each named link, or else once over any link. Each result says whether `peer` serves the
-    /// pool. That is only asked if this computer is a witness or its links have changed, and is false otherwise.
+    /// Checks `peer` by sending it the roster: over each link if an operator has named the links, and otherwise once over any
+    /// link. A successful result says whether `peer` is the active server. That question is only asked if this computer is a
+    /// witness, or if its present description `me` differs from its roster entry `known`. Otherwise the result is false.
     fn check(
         &self,
         roster: &Roster,

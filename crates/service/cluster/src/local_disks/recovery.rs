@@ -1,7 +1,8 @@
 //! `pool recover --lost`: one server continues without the other computers of its pool. Decision 14 has the steps.
 //!
-//! The command only checks, and records its decision in `STATE/recovery.json`. The next start carries the decision out before it
-//! lends a disk. The active server then finishes it, and deletes the file.
+//! The command only checks the request, and records it in `STATE/recovery.json`. At its next start, the daemon commits the
+//! recovery to the pool before it lends a disk. Once it is the active server, it recovers the keys, removes the lost computers
+//! and their devices, and deletes the file.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,12 +31,13 @@ use crate::record::Record;
 
 const FILE: StateFile<Decision> = StateFile::new("recovery.json")
     .advice("remove it, start the daemon, and repeat 'ringfence pool recover --lost'");
-/// Makes the new roster newer than any that a lost computer may have, so that such a computer is told that it was removed.
+/// The recovery adds this to the roster's revision. The new roster is then newer than any that a lost computer may have, so such
+/// a computer learns of its removal if it returns.
 const REVISION_LEAP: u64 = 1 << 20;
 /// How long a server may take to accept a connection.
 const KNOCK: Duration = Duration::from_secs(1);
 
-/// What the operator has decided, and how far it is done.
+/// The content of `recovery.json`: the recovery that the operator has ordered, and its progress.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Decision {
     roster: Roster,
@@ -46,7 +48,7 @@ pub(crate) struct Decision {
     is_committed: bool,
     /// The volumes whose keys the active server still has to recover.
     pub(crate) doubtful: Vec<String>,
-    /// The computers that the active server still has to forget.
+    /// The lost computers that the active server still has to remove from the pool's record.
     pub(crate) lost: Vec<String>,
     /// The devices of the lost computers.
     pub(crate) devices_lost: Vec<String>,
@@ -169,8 +171,8 @@ impl Server<'_> {
         Ok(plan)
     }
 
-    /// Opens the `named` disks, or else this server's disks in its device list. A reinstalled server has no list, and needs the
-    /// names.
+    /// Opens the disks at the paths `named`. If there are none, it opens this server's own disks from its device list. A
+    /// reinstalled server has no such list, so the operator must give the paths.
     fn open(&self, named: &[PathBuf]) -> Result<Vec<DeviceSource<Disk>>, Failure> {
         let list = DeviceList::load(self.state)?;
         if !self.links.is_in_pool() {
@@ -202,7 +204,7 @@ impl Server<'_> {
             let computer = me.name.clone();
             match open_one(self.opener, Address { computer, path }.into()) {
                 Ok(source) => sources.push(source),
-                // The reply lists its device as missing.
+                // A listed disk that cannot be opened is skipped. The command's reply lists its device as missing.
                 Err(failure) if named.is_empty() => {
                     tracing::warn!(%failure, "a disk is left out of the recovery")
                 }
@@ -232,7 +234,8 @@ impl Server<'_> {
         }
         let answers = |peer: &Peer| match self.links.is_in_pool() {
             true => self.links.call(peer).is_ok(),
-            // The others do not know the certificate of a reinstalled server, so it can only try a TCP connection.
+            // A reinstalled server has a new certificate that the others do not know. So it can only test whether they accept a
+            // TCP connection.
             false => peer
                 .links
                 .iter()
@@ -249,7 +252,7 @@ impl Server<'_> {
     }
 }
 
-/// Refuses to give up newer data, unless the operator has accepted that.
+/// Refuses a recovery in which this server's copy of a volume has missed writes, unless the operator has accepted the older data.
 fn check_older(plan: &ServerRecovery, is_accepted: bool) -> Result<(), Failure> {
     let mut older = plan.volumes.iter().filter(|it| it.data == Surviving::Older);
     let Some(first) = older.next().filter(|_| !is_accepted) else {
@@ -267,7 +270,8 @@ fn check_older(plan: &ServerRecovery, is_accepted: bool) -> Result<(), Failure> 
 }
 
 fn open_one(opener: &Opener, path: PathBuf) -> Result<DeviceSource<Disk>, Failure> {
-    // Only this process uses the disk, so the page cache cannot be stale, and the entry need not be a shared one.
+    // A plain entry is enough. A shared entry would bypass the page cache, but only this process uses the disk, so the cache
+    // cannot be stale.
     let entry = Entry {
         path,
         ..Entry::default()

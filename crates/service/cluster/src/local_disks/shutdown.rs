@@ -1,4 +1,5 @@
-//! A server does not shut down while another one is copying data that only it has. So a rolling reboot stops no volume.
+//! Delays the shutdown of a server while another server is resyncing data that only this one has. Rebooting the servers one after
+//! the other then leaves no volume without a current copy.
 
 use std::time::{Duration, Instant};
 
@@ -11,14 +12,16 @@ use event_log::writer::EventLog;
 
 /// The longest wait. A resync that is paused or has stalled must not keep a server from ever shutting down.
 const PATIENCE: Duration = Duration::from_secs(3600);
-/// How long the disks of a server that answers may take to return.
+/// How long a shutdown waits for an expected resync to begin. The pool must first take back the disks of the server that has
+/// returned.
 const RETURN_PATIENCE: Duration = Duration::from_secs(120);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// How much more time each round of the wait requests from systemd. It equals the unit's `TimeoutStopSec`.
 const EXTENSION: Duration = Duration::from_secs(90);
 
-/// Returns when the server `name` may shut down, or when the operator asks a second time. `list` gets the computers from the
-/// active server. `expects_resync` covers the time before the pool has taken back the disks of a server that has just started.
+/// Returns when the server `name` may shut down, or at a second request to stop. `list` gets the computers from the active
+/// server, which marks those that are the source of a resync. `expects_resync` says that such a resync will begin once the pool
+/// has taken back the disks of a server that has just started.
 pub fn wait_for_resync(
     name: &str,
     list: impl Fn() -> Result<Vec<Computer>, Failure>,

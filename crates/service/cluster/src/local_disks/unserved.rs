@@ -61,7 +61,8 @@ pub fn lossy_cable(links: &Links, name: &str, since: Timestamp) -> Option<Proble
     })
 }
 
-/// Advice on how to get the pool served again, the safest way first. `None` if this server may still take over by itself.
+/// Advice on how to get the pool served again, the safest way first. `None` if this server may still take over automatically,
+/// because it has a majority or has not counted the votes yet.
 pub fn advice(links: &Links, probes: &Probes, votes: &Votes) -> Option<String> {
     if !votes.are_too_few() {
         return None;

@@ -1,8 +1,8 @@
-//! Finding out that initiators cannot reach this server: the interface of a pool address is gone or has no carrier.
-//! On shared disks without a pool address, the same holds when none of this server's portals has a carrier.
+//! Detects that initiators cannot reach this server, because the interface of a pool address is gone or has no carrier. On shared
+//! disks without a pool address, it detects that none of this server's portals has a carrier.
 //!
 //! The pool is handed over only to a standby whose proof shows a carrier for every pool address. A server without a carrier
-//! cannot prove that, so the pool does not return to it. If neither server has a carrier, the pool stays where it is.
+//! cannot prove that, so the pool is not handed back to it. If neither server has a carrier, the active server stays active.
 //!
 //! The servers usually communicate over the network that has failed. So while the fault lasts, the active server also answers
 //! servers at its other addresses, and lists these in its notice.
@@ -27,11 +27,11 @@ use crate::members::Members;
 use crate::proof::Checked;
 use crate::responder::Connection;
 
-/// For this long after the carrier is lost, a standby's earlier proof still counts. The standby may have no other way to reach
-/// this server.
+/// For this long after the carrier is lost, a standby's proof from before the loss does not expire. The standby may be unable to
+/// send a newer one, because its proofs use the failed network.
 const OLD_PROOFS_COUNT: Duration = Duration::from_secs(15);
-/// The extra listeners stay open for this long after a standby was last cut off. Its first report there may not show the fault
-/// yet.
+/// The extra listeners stay open for this long after a standby's reports were last found missing. The standby's first report
+/// through such a listener may not show the network fault yet, so later reports must get through too.
 const KEEP_LISTENING: Duration = Duration::from_secs(10);
 /// How long a request at one of the extra listeners may take.
 const ASKING: Duration = Duration::from_secs(1);
@@ -54,7 +54,8 @@ pub(super) struct Outage {
 impl Members {
     /// Checks the guests' network once, and answers other servers at other addresses while it has a fault.
     pub(super) fn guests_network(&self, outage: &mut Outage) -> Result<Option<Suspicion>, Failure> {
-        // With local disks, a standby forwards its guests over the links, and needs no portal of this server.
+        // With local disks and no pool address, a lost carrier needs no handover. Guests can use a standby's portals, and the
+        // standby forwards them over the links.
         let is_forwarded = self.links.is_in_pool() && self.active.address_list().is_empty();
         let problems = match self.active.is_shared() && !is_forwarded {
             true => self.active.carrier_problems(),
@@ -105,7 +106,8 @@ impl Members {
         let mut successor = None;
         for (name, heard) in heard {
             let age = heard.at.elapsed().saturating_sub(excused);
-            // Require a proof. An older version sends none, and does not check its carriers.
+            // The successor must have sent a proof. An older version sends none and does not check its carriers, so it may have
+            // no carrier either.
             if heard.says.proof.is_some()
                 && age < VALID
                 && self

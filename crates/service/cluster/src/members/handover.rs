@@ -19,10 +19,10 @@ use crate::local_disks::probe::Probes;
 use crate::members::Members;
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
-/// How often this server checks whether it is cut off from the only current copies: see [`Members::serves_nothing`].
+/// How often this server checks whether a cut link keeps it from serving any volume: see [`Members::serves_nothing`].
 const ASK_EVERY: Duration = Duration::from_secs(5);
 
-/// Why this server may be at fault.
+/// A sign that guests would be better served by another server.
 pub(super) struct Suspicion {
     pub(super) symptom: Symptom,
     /// The symptom as a message.
@@ -63,7 +63,8 @@ impl keeper::Connections for Connections {
     }
 
     fn is_hindered(&self, server: &str) -> bool {
-        // Only a fault of its state directory counts. The standby's other problems may come from the bad link itself.
+        // A standby counts as unable to take over only if its state directory has a fault. Its other problems may be caused by
+        // this server's bad link, so they are no reason against a handover.
         let heard = self
             .active
             .upgrade()
@@ -153,8 +154,9 @@ impl Members {
         Ok(true)
     }
 
-    /// Returns a suspicion if this server can serve no volume, and is cut off from another server. That server is the successor
-    /// if a third computer still reaches it. Those two form a majority, and may have current copies.
+    /// Returns a suspicion if this server can serve no volume, and cannot reach another server. That other server is proposed as
+    /// the successor if a third computer still reaches it. It then has a majority with the third computer, and may have the
+    /// current copies.
     fn serves_nothing(&self) -> Option<Suspicion> {
         let is_cut_off = |name: &str| {
             self.probes

@@ -1,4 +1,5 @@
-//! Joining a pool. The new computer runs [`Members::join`], and the active server ends its checks with [`Members::enrol`].
+//! Joining a pool. The new computer runs [`Members::join`]. The active server checks the request, and then records the new
+//! computer with [`Members::enrol`].
 //!
 //! The two kinds of pool differ in how the new computer shows that it may join. On [`shared_disks`], it reads the secret on the
 //! devices. On [`local_disks`], it has an invitation.

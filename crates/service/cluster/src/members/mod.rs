@@ -1,4 +1,4 @@
-//! Servers and witnesses that join the pool, leave it, fail and return, and their requests.
+//! The membership of the pool: servers and witnesses that join, leave, fail and return. It also answers their requests.
 
 mod carrier;
 mod handover;
@@ -34,8 +34,8 @@ use crate::notice::KnownServer;
 use crate::pool_lock::PoolLock;
 use crate::proof::Sender;
 
-/// Changes which computers belong to the pool. It is separate from [`ActiveServer`], because its [`Storage`] depends on that
-/// type.
+/// Changes which computers belong to the pool. It is not a part of [`ActiveServer`], because it needs a [`Storage`], which can
+/// only be built after the `ActiveServer`.
 pub struct Members {
     // The following fields are documented in `Parts`.
     state: PathBuf,
@@ -51,9 +51,10 @@ pub struct Members {
 
     active: Arc<ActiveServer>,
     storage: Box<dyn Storage>,
-    /// In a pool of local disks, computers are invited, admitted and removed one at a time.
+    /// The lock that lets a pool of local disks invite, admit or remove only one computer at a time.
     turn: Mutex<()>,
-    /// The missing devices that could not be taken back for several seconds, although their server answers.
+    /// The paths of the missing devices that have failed to open or have hung for several seconds, although their server answers.
+    /// A shutdown does not wait for their resync.
     not_returning: Mutex<BTreeSet<PathBuf>>,
 }
 

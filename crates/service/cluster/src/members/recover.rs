@@ -64,8 +64,9 @@ impl Members {
         })
     }
 
-    /// Refuses the name of a lost witness whose device is still in the pool. A new witness with that name would get no vote.
-    /// Before it refuses, it waits for the recovery to make another attempt at removing that device.
+    /// Refuses a joining computer that has the name of a lost witness whose device is still in the pool. A new witness with that
+    /// name would get no vote. The recovery keeps trying to remove that device, so this first waits long enough for another
+    /// attempt.
     pub(crate) fn check_no_lost_witness(&self, name: &str) -> Result<(), Failure> {
         if !self.links.is_in_pool() || self.links.peer(name).is_ok() {
             return Ok(());
@@ -115,7 +116,8 @@ impl Members {
         }
         if !decision.doubtful.is_empty() {
             for volume in std::mem::take(&mut decision.doubtful) {
-                // After a failure, health reports the volume, and an operator chooses its keys.
+                // A failure is not retried. Health reports the volume, and an operator then chooses which copy of its keys to
+                // use.
                 if let Err(failure) = self.storage.recover_keys_of(&volume, &decision.by) {
                     tracing::warn!(volume, %failure, "the keys were not recovered");
                 }

@@ -1,7 +1,8 @@
 //! Removing a server or a witness, and becoming a single server again.
 //!
-//! The pool first makes sure that it is safe without the computer. On [`shared_disks`], it fences the server. On [`local_disks`],
-//! it moves the computer's vote and keys away. Each step can be repeated, so after a crash the command is simply given again.
+//! The first step makes the pool safe without the computer. On [`shared_disks`], the server is fenced. On [`local_disks`], the
+//! computer's vote and its copies of the volumes' keys are moved to other computers. Each step can be repeated, so after a crash
+//! the operator gives the command again.
 
 mod local_disks;
 mod shared_disks;
@@ -75,7 +76,8 @@ impl Members {
             .find(|it| it.name == name)
     }
 
-    /// Removes a server from the record, and changes the secret that it knew.
+    /// Removes the server with this key from the pool's record. It also replaces the secret of the notice, because the removed
+    /// server knows the old one.
     pub(super) fn forget_server(&self, key: u64) -> Result<(), Failure> {
         let secret = crate::responder::fresh_secret()?;
         self.active.change_record(|record| {

@@ -1,4 +1,4 @@
-//! The requests of standbys. They arrive at a portal or [over a link](over_links). Both pass them to the
+//! The requests of standbys. They arrive at a portal or [over a link](over_links). Either way they go to the
 //! [`Responder`](crate::responder::Responder), which checks the secret and calls the [`Handler`] here.
 
 mod over_links;
@@ -21,7 +21,8 @@ use crate::responder::Connection;
 use crate::talk;
 use crate::talk::{Ask, Now, Reply, Request};
 
-/// The greatest age of the heartbeat that a request names, in heartbeats per device. That is half a minute.
+/// A request names the latest heartbeat that its sender has read. That heartbeat may be at most this many heartbeats old, which
+/// is half a minute.
 const SIGNS: u64 = 60;
 
 impl Members {
@@ -53,7 +54,7 @@ impl Members {
             Ask::Here => {
                 let before = self.active.reports().remove(&server.name);
                 self.active.note_report(from.clone(), request.counter);
-                // The server may have other addresses now, or another version.
+                // Update the pool's record if the standby has changed, for example its addresses or its version.
                 if !self.active.known_servers().contains(&server) {
                     self.active.know(&server)?;
                 }
@@ -81,7 +82,7 @@ impl Members {
         self.active.server_list()
     }
 
-    /// The heartbeats that a request may name; `None` without a pool.
+    /// The range of recent heartbeats. A request is accepted only if it names one of them. `None` if there is no pool.
     fn recent_heartbeats(&self) -> Option<Now> {
         let pool = Arc::clone(&self.pool);
         let uuid = self
@@ -93,7 +94,7 @@ impl Members {
         Some(Now {
             pool: uuid,
             opening,
-            // The counter grows with each write of a serving mark, so once per device and heartbeat.
+            // The counter grows with each write of a serving mark, so one heartbeat raises it by the number of devices.
             signs: counter.saturating_sub(SIGNS * devices)..=counter,
         })
     }
@@ -116,12 +117,13 @@ impl Handler for Members {
     }
 }
 
-/// Answers at the portals, where only the secret of the notice is checked.
+/// Handles the requests that arrive at a portal. There, the secret of the notice is the only authentication of the sender.
 struct AtPortal(Arc<Members>);
 
 impl Handler for AtPortal {
     fn handle(&self, topic: Topic, request: Value) -> Option<serde_json::Result<Value>> {
-        // The witness has a copy of the notice. Servers with local disks ask over their links, which refuse a witness.
+        // With local disks, never exchange the CA's key at a portal. The witness stores a copy of the notice, so it knows the
+        // secret too. Servers ask over their links instead, where a witness is recognized and refused.
         let is_refused = topic == Topic::CaKey && self.0.links.is_in_pool();
         (!is_refused).then(|| self.0.handle(topic, request))?
     }

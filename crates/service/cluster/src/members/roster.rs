@@ -1,5 +1,5 @@
-//! The active server of a pool that is made of local disks: it keeps the roster, and takes back the devices of computers that
-//! return.
+//! The active server's work in a pool of local disks: it maintains the roster, and puts the devices of a returning computer back
+//! into use, which is called *taking them back*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -32,8 +32,8 @@ const LONGEST_REST: Duration = Duration::from_secs(3);
 
 /// How often the devices are checked while none is missing.
 const IDLE_EVERY: Duration = Duration::from_secs(5);
-/// A missing disk that has not answered its check for this long is reported to the operator. After [`HANGS_AFTER`], a shutdown no
-/// longer waits for its resync.
+/// Before a missing disk is taken back, a test read checks that it answers. If that read takes this long, the disk is reported to
+/// the operator. If it takes [`HANGS_AFTER`], a shutdown no longer waits for the disk's resync.
 const LATE_AFTER: Duration = Duration::from_millis(500);
 const HANGS_AFTER: Duration = Duration::from_secs(3);
 
@@ -43,7 +43,7 @@ struct Rest {
     length: Duration,
 }
 
-/// A check that a missing disk answers, on a thread of its own.
+/// A test read and flush of a missing disk, which show whether the disk answers. They run on a separate thread.
 struct Trial {
     begun: Instant,
     has_ended: Arc<AtomicBool>,
@@ -108,7 +108,8 @@ impl Members {
         thread.spawn(watch).map(drop)
     }
 
-    /// Takes back the disks of servers that return. A lost connection or a change of the roster wakes the task.
+    /// Starts the timer task that takes back the disks of returning servers. A lost connection or a change of the roster wakes
+    /// the task.
     fn watch_servers(self: &Arc<Self>) -> std::io::Result<()> {
         let (this, mut rests, mut is_recorded) = (Arc::clone(self), BTreeMap::new(), false);
         let mut trials = BTreeMap::new();
@@ -127,7 +128,8 @@ impl Members {
                 tracing::warn!(%failure, "the devices of the other servers could not be checked");
                 true
             });
-                // The lease notices a lost connection a moment before the device does, so check again soon after a wake-up.
+                // A wake-up may come from the lease, which notices a lost connection a moment before the device is marked as
+                // missing. So check again soon after a wake-up, even if nothing is missing yet.
                 Next::After(match is_missing || is_woken || !is_recorded {
                     true => LOOK_EVERY,
                     false => IDLE_EVERY,
@@ -146,7 +148,7 @@ impl Members {
         set.map_err(|error| explain(&error))
     }
 
-    /// Whether another server answers, and still has to copy data that only this one has.
+    /// Whether another server is reachable, and its devices still need a resync of data that only this server has.
     pub fn expects_resync(&self) -> bool {
         let Some(roster) = self.links.roster() else {
             return false;
@@ -222,12 +224,13 @@ impl Members {
             });
             wanted.retain(|(path, _)| !self.is_awaited(path, trials));
             if wanted.is_empty() {
-                // No attempt is due for these devices, so those that were locked stay marked as locked.
+                // No attempt is due for this computer's devices. Add them to `locked`, so that `keep_locked` does not clear the
+                // flag of an encrypted disk that waits to be unlocked.
                 locked.extend(missing.map(|it| it.uuid));
                 continue;
             }
             if peer.name != self.active.name() && self.links.call(&peer).is_err() {
-                // The computer does not answer, so the errors that it has reported for its disks are out of date.
+                // The computer does not answer, so forget the errors that it reported earlier for its disks.
                 for path in missing.map(|it| Path::new(&it.path)) {
                     self.opener.note(path, None);
                     self.not_returning.lock().remove(path);
@@ -235,7 +238,8 @@ impl Members {
                 }
                 continue;
             }
-            // Find the locked disks first. Otherwise their repair could begin as soon as another disk of that server is back.
+            // Find the encrypted disks that wait to be unlocked before any disk is taken back. Otherwise, once another disk of
+            // that server is back, the automatic repair could begin to rebuild their copies elsewhere.
             locked.extend(self.storage.find_locked(missing.collect()));
             for (path, name) in wanted {
                 if name.is_some() && !self.has_answered(&path, trials)? {
@@ -272,7 +276,8 @@ impl Members {
         Ok(is_missing)
     }
 
-    /// Whether the check of a missing disk has begun, and has no answer yet. Also records that the disk is late or hangs.
+    /// Whether the test read of the missing disk at `path` is still running. If it takes too long, this also records that the
+    /// disk does not answer.
     fn is_awaited(&self, path: &Path, trials: &BTreeMap<PathBuf, Trial>) -> bool {
         let trial = trials.get(path).filter(|it| !it.has_ended.load(SeqCst));
         let waited = trial.map_or(Duration::ZERO, |it| it.begun.elapsed());
@@ -286,8 +291,9 @@ impl Members {
         trial.is_some()
     }
 
-    /// Whether the check of a missing disk has ended, with data or with an error. If there was no check, this starts one and
-    /// returns false. The check comes first because devices are taken back one at a time, and a hung disk would block the others.
+    /// Whether the test read of a missing disk has ended, with data or with an error. If none was started, this starts one and
+    /// returns false. The caller must have ruled out a running test with `is_awaited`. The test is needed because devices are
+    /// taken back one at a time, and a hung disk would block the others.
     fn has_answered(
         &self,
         path: &Path,
@@ -335,7 +341,7 @@ impl Members {
 
     fn add_witness_of(&self, peer: &Peer, path: &Path) -> Result<(), Failure> {
         let _turn = self.turn.lock();
-        // The witness may have been removed while this waited for the lock.
+        // Check that the witness is still in the roster. It may have been removed while this thread waited for the lock.
         self.links.peer(&peer.name)?;
         let device = Arc::new(self.opener.open(&Entry::shared(path.to_owned()))?);
         let list = self.storage.lock_list();
@@ -369,8 +375,8 @@ impl Members {
         self.links.adopt(roster.clone())?;
         self.timer.wake(Task::Servers);
         std::thread::scope(|scope| {
-            // Use the old roster, so that a removed computer learns of its removal. A new computer gets the roster with the next
-            // link check.
+            // Send the new roster to the computers of the old one, so that a removed computer learns of its removal. A new
+            // computer gets the roster with the next link check.
             for peer in before.iter().filter(|peer| peer.name != self.active.name()) {
                 scope.spawn(|| self.links.send_roster(peer, &peer.links, &roster));
             }

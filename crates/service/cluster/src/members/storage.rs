@@ -19,21 +19,21 @@ pub trait Storage: Send + Sync {
     fn list_shared_devices(&self) -> Result<(), Failure>;
     /// Makes the devices bypass the page cache from the next start on. Returns whether the daemon must restart for that.
     fn bypass_the_cache(&self) -> Result<bool, Failure>;
-    /// Takes a missing device back.
+    /// Opens a missing device again, and puts it back into use.
     fn take_back(&self, device: &str) -> Result<(), Failure>;
     /// Updates the lists of the devices and the notice, once all devices that could return are back.
     fn tidy_up(&self);
     /// Removes a device from the pool.
     fn device_remove(&self, device: &str, by: &Operator) -> Result<(), Failure>;
-    /// Returns those of the `missing` devices that wait to be unlocked, and stops their repair.
+    /// Returns those of the `missing` devices that are encrypted and wait to be unlocked, and stops their automatic repair.
     fn find_locked(&self, missing: Vec<&DeviceInfo>) -> BTreeSet<Uuid>;
-    /// Keeps only `devices` marked as locked, and clears that mark for all others.
+    /// Clears the flag "waits to be unlocked" of every device that is not in `devices`.
     fn keep_locked(&self, devices: &BTreeSet<Uuid>);
     /// Fails if the pool requires encryption and `encryption` shows none. `what` names the storage in the message.
     fn check_encryption(&self, what: &str, encryption: Encryption) -> Result<(), Failure>;
     /// Like [`Storage::check_encryption`], for the storage below an existing path.
     fn check_encryption_at(&self, path: &Path) -> Result<(), Failure>;
-    /// Makes the writes of all volumes durable, because `server` joins.
+    /// Switches all volumes to durable writes, which a pool with several servers requires. `server` is the server that joins.
     fn make_durable_for(&self, server: &str) -> Result<(), Failure>;
     /// Recovers the keys of `volume` from the newest copy that this server has, and marks them as recovered.
     fn recover_keys_of(&self, volume: &str, by: &Operator) -> Result<(), Failure>;

@@ -13,7 +13,7 @@ use crate::route::Route;
 
 const TEXT: &str = "a private text";
 
-/// Answers a text with its topic and that text, and counts the requests.
+/// A handler that replies with the topic and the text of each request, and counts the requests.
 #[derive(Default)]
 struct Echo(std::cell::Cell<usize>);
 
@@ -48,7 +48,8 @@ struct Outcome {
     handled: usize,
 }
 
-/// Sends one request as `notice` says. The responder gets at most `piece_bytes` at a time.
+/// Sends one request to `responder`, with the secret and the certificate in `notice`. The responder gets at most `piece_bytes` at
+/// a time.
 fn exchange(
     responder: &Responder,
     notice: &Notice,

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use volume_manager::standby::STILL;
 
-/// How long a standby that has read no notice keeps trying, before it takes over without one. A torn notice never becomes
-/// readable.
+/// How long a standby that has read no notice keeps trying, before it takes over without one. The wait needs a limit, because a
+/// notice that was torn by a crash never becomes readable.
 const NOTICE_PATIENCE: Duration = Duration::from_secs(3);
-/// How long a server leaves the takeover to a standby that would serve more volumes, or knows more checksums.
+/// How long a server waits so that a better standby can take over first. A standby is better if it would serve more volumes, or
+/// if it remembers the checksums of the last writes before a crash.
 const AFTER_BETTER: Duration = Duration::from_secs(5);
-/// How much longer each standby waits than the one before it, if they have to power each other off.
+/// On disks without reservations, a takeover powers the other servers off. So the standbys take turns, and each waits this much
+/// longer than the one before it.
 const AFTER_RIVAL: Duration = Duration::from_secs(60);
 
 /// The role of a server.
@@ -33,8 +35,8 @@ pub struct ServerRole {
     pub(super) state: State,
     /// See [`Input::Shared`]. It stays set after a takeover that has failed.
     is_shared: bool,
-    /// Since when a takeover has waited for a late device. It is kept outside `TakingOver`, because a late device can also send
-    /// the role back to `StandingBy`.
+    /// Since when a takeover has waited for a device that answers late. It is not a field of `TakingOver`, because a late device
+    /// can also send the role back to `StandingBy`, and the wait must not restart then.
     device_wait: Option<Duration>,
 }
 
@@ -46,7 +48,8 @@ pub(super) enum State {
     TakingOver {
         /// Since when this server has been waiting to let other servers take over first.
         since: Option<Duration>,
-        /// The facts on which this server has just decided on [`Action::FenceOthers`].
+        /// The facts that led to [`Action::FenceOthers`], kept until [`Input::OthersFenced`] arrives. `None` while no fencing is
+        /// ordered.
         fencing: Option<Due>,
     },
     /// This server serves the pool.
@@ -139,7 +142,7 @@ impl ServerRole {
         match (self.state, input) {
             (_, Input::DeviceLost) if !self.is_shared => {}
             (_, Input::DeviceLost | Input::Fenced) => {
-                // `is_shared` is set so that each other thread that then finds a lost device is stopped too.
+                // Set `is_shared` too, so that any other thread that reports `DeviceLost` from now on also gets `RestartAtOnce`.
                 (self.state, self.is_shared) = (Fenced, true);
                 return Some(Action::RestartAtOnce);
             }

@@ -91,8 +91,8 @@ fn a_standby_lets_others_go_first_for_a_limited_time() {
         (due(|it| it.rivals = 2), 120_000),
     ] {
         let mut role = ServerRole::new();
-        // Neither the time of an earlier takeover nor the time before the server knows that it is a member counts towards the
-        // wait.
+        // The wait must count from 1000 ms. The earlier takeover at 0 ms does not count, and neither does the time from 600 ms in
+        // which the server may have been removed.
         at(&mut role, 0, input);
         at(&mut role, 500, Input::NotDue);
         at(&mut role, 600, due(|it| it.may_be_removed = true));

@@ -1,5 +1,5 @@
-//! The data that a standby copies from the active server, because it does not read it from the devices: credentials, events and
-//! the CA's key.
+//! The data that a standby gets from the active server over the network, and not from the devices: credentials, events and the
+//! CA's key.
 
 mod ca_key;
 mod credentials;

@@ -1,9 +1,10 @@
 //! `STATE/counters.json`: the recorded counters of the pool's devices.
 //!
-//! The devices record each other's counters, which reveals a reverted disk. This extra copy also reveals that all devices were
-//! reverted together, or that the pool's only device was. If some devices come from a clone of the pool that was served
-//! separately, the file shows which history this server has served. The file may be older than the devices, or missing, and then
-//! fewer cases are detected. If the devices no longer remember any of the history in the file, the pool waits for an operator.
+//! The devices record each other's counters, which reveals a reverted disk. This file is an extra copy of those counters. It also
+//! reveals that all devices were reverted together, or that the pool's only device was. If some devices come from a clone of the
+//! pool that was served separately, the file shows which of the two this server has served. The file may be older than the
+//! devices, or missing, and then fewer cases are detected. If the devices remember none of the pool's openings that the file
+//! lists, the pool waits for an operator.
 
 use std::path::{Path, PathBuf};
 
@@ -15,7 +16,7 @@ const FILE: StateFile<Counters> = StateFile::new("counters.json")
     .expendable()
     .without_secrets();
 
-/// Where a file that could not be used is kept. Health warns until an operator removes it.
+/// The path to which a damaged `counters.json` is renamed. Health warns until an operator removes that file.
 pub fn set_aside(state: &Path) -> PathBuf {
     state.join("counters.json.damaged")
 }
@@ -34,7 +35,8 @@ pub fn load(state: &Path) -> Counters {
         })
 }
 
-/// Saves `counters`, unless they are `saved` already. An error is logged: the devices still have them.
+/// Writes `counters` to the file, unless they equal `saved`, which has the counters last written. An error is only logged,
+/// because the devices have the counters too.
 pub fn save(state: &Path, counters: Counters, saved: &mut Counters) {
     if counters == *saved {
         return;

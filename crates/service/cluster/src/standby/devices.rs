@@ -55,7 +55,7 @@ pub(super) struct Devices {
 
     open: Vec<OpenDevice>,
     away: BTreeMap<PathBuf, Away>,
-    /// The devices whose new paths an operator has named.
+    /// Receives the devices that `device online --path` has opened at a new path.
     offers: mpsc::Receiver<Offer>,
     /// Decides from the serving marks when a takeover is due.
     pub(super) watch: Watch,
@@ -64,7 +64,8 @@ pub(super) struct Devices {
     notice: Option<Notice>,
     /// The opening of the pool in which the notice was written, and the notice's number.
     notice_of: (u64, u64),
-    /// This server has seen the heartbeat of the server that wrote the notice.
+    /// `notice` is the one that the newest serving mark names, and this server has seen the heartbeat of the server that wrote
+    /// it.
     is_notice_current: bool,
     /// The newest serving mark from the latest round of reads that found one.
     last_mark: Option<ServingMark>,
@@ -91,7 +92,7 @@ struct OpenDevice {
     disk: Arc<Disk>,
     /// The latest reading succeeded.
     is_answering: bool,
-    /// The device's reads are late, and a lost connection does not explain it: the connection worked during at least one of them.
+    /// The device's reads time out, and not only because it is reconnecting: at least one timed out while the connection worked.
     hangs: bool,
     /// The device's target says that this server may only read it.
     is_write_protected: bool,
@@ -135,7 +136,7 @@ impl OpenDevice {
         self.moved.is_some_and(|moved| moved.elapsed() < STILL)
     }
 
-    /// The error of the latest read that was answered.
+    /// The error of the device's latest completed read, if that read failed.
     fn error(&self) -> Option<String> {
         self.failing.as_ref().map(|(_, error)| error.clone())
     }
@@ -237,8 +238,8 @@ impl PoolOpener {
                 secret_file: needs_secret.and(secret_file.map(Path::to_owned)),
                 ..Entry::shared(path)
             };
-            // Skip a device that is listed already. The standby has it open, and a second open would be refused or end its
-            // session.
+            // Test only a new or changed entry. The standby already has a listed device open, and opening it a second time would
+            // be refused, or would end the first session.
             if known != Some(&entry) {
                 let about = entry.path.display().to_string();
                 let open = self.open(&entry).map_err(|failure| failure.about(&about))?;
@@ -327,7 +328,8 @@ impl Devices {
         }
         let mut has_moved = false;
         for (path, open) in opened {
-            // Two searches may have found the same disk. The second one is discarded, and runs again later.
+            // Two searches by label may have found the same disk. Close the second result. Its path stays in `away`, and is
+            // searched again later.
             if self.links.is_in_pool() && self.open.iter().any(|it| it.uuid == open.uuid) {
                 open.disk.close();
                 continue;
@@ -341,8 +343,8 @@ impl Devices {
         }
     }
 
-    /// Returns a filter for the devices that this server has not opened, and that the notice lists with a local path. Without a
-    /// notice, every device that is not open passes.
+    /// Returns a filter for the search by label. It accepts the UUID of a device that is not open yet, and that the notice lists
+    /// with a local path. Without a notice, it accepts every device that is not open.
     fn lacks(&self) -> impl Fn(Uuid) -> bool + Clone + Send + use<> {
         let open: Vec<Uuid> = self.open.iter().map(|open| open.uuid).collect();
         let listed: Option<Vec<Uuid>> = self.notice.as_ref().map(|notice| {
@@ -375,7 +377,8 @@ impl Devices {
     fn follow(&mut self, notice: &Notice) {
         for device in &notice.devices {
             let is_open = self.open.iter().any(|open| open.uuid == device.uuid);
-            // A notice from before the first join has the paths of the other server. Here they would lead to other disks.
+            // A notice from before the pool's first join lists plain local paths of the other server. On this server, those paths
+            // would lead to other disks, so they are not opened.
             let is_elsewhere = device.path.is_absolute() && self.links.is_in_pool();
             if !is_open && !is_elsewhere && !self.away.contains_key(&device.path) {
                 let away = Away::new(Entry::shared(device.path.clone()));
@@ -383,13 +386,15 @@ impl Devices {
             }
         }
         if self.notice.is_none() {
-            // This server may have been active until a moment ago, and restarted without removing the pool addresses.
+            // This is the first notice since the start. This server may have been active until a moment ago, and restarted
+            // without removing the pool addresses. So remove them now.
             notice.addresses.iter().for_each(addresses::give_up);
         }
-        // Stop waiting for devices that have left the pool. A device that the notice lacks may also be new, so its label decides
-        // below.
+        // Close the devices that have left the pool. An open device that the notice does not list may also be newer than the
+        // notice, so its label is read below to tell the two cases apart.
         let belongs = |open: &OpenDevice| {
-            // The notice may list a new disk at the path of a dead one, so compare the devices at this path too.
+            // The notice may list both a dead disk and its replacement at one path. So the open device is also checked by its
+            // label if the notice lists another device at its path.
             let mut there = notice
                 .devices
                 .iter()
@@ -407,7 +412,8 @@ impl Devices {
             let label = on_reactor(&self.opener.control, move || async move {
                 reactor::timeout(PROMPT, standby::identify(path, disk, reactor::clock())).await
             });
-            // Removing a device erases its label.
+            // A device that was removed from the pool has no valid label any more. A read error or a timeout proves nothing, so
+            // such a device stays open.
             let has_left = match label {
                 Ok(Ok(Ok(label))) => label.pool != self.opener.pool || label.device != open.uuid,
                 Ok(Ok(Err(LabelError::Device(_)))) | Ok(Err(_)) | Err(_) => false,
@@ -439,8 +445,8 @@ impl Devices {
         }
     }
 
-    /// Returns a job that writes the device list to the state directory. In a pool of local disks, no operator gives a server
-    /// this list, and at its next start the server may not reach a device with a notice.
+    /// Returns a function that writes the device list to the state directory. In a pool of local disks, no operator gives a
+    /// server this list. The server needs it at its next start, when it may not reach any device that has a notice.
     fn listing(&self, notice: Option<&Notice>) -> impl FnOnce() -> std::io::Result<()> + use<> {
         let open = self.open.iter().map(|open| &open.entry);
         let mut entries: Vec<Entry> = open

@@ -1,4 +1,5 @@
-//! The portals of a standby: which it listens at, and whether their guests go to the active server.
+//! The portals of a standby: the addresses at which it listens, and whether it forwards, holds or refuses new connections of
+//! guests.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,8 +18,9 @@ use crate::listen;
 use crate::route::Route;
 use crate::target_ports::Offered;
 
-/// New connections of guests are held once the active server has shown no heartbeat for this long. The tunnels to a dead server
-/// close later than that. So their guests reconnect during the failover, are held, and are served here after the takeover.
+/// New connections of guests are held, instead of forwarded, once the active server has shown no heartbeat for this long. The
+/// tunnels to a dead server take longer than that to close. So when their guests reconnect, they are already held, and this
+/// server serves them after the takeover.
 const QUIET: Duration = Duration::from_millis(1500);
 
 /// New connections of guests are refused when no server has been active for this long.
@@ -102,7 +104,8 @@ impl Portals {
             .map(|why| format!("it cannot forward its guests: {why}"))
     }
 
-    /// The portals for the report to the active server.
+    /// The portals that this standby forwards, for its report to the active server. `None` while the pool does not allow
+    /// forwarding.
     pub(super) fn offered(&self) -> Option<Vec<Offered>> {
         let offer = |(at, &(protocol, wanted)): (usize, &(Protocol, SocketAddr))| {
             let address = self.forwarder.bound(protocol, wanted).unwrap_or(wanted);
@@ -161,8 +164,9 @@ impl Standby {
             None => Course::Refuse,
         };
         portals.forwarder.set_course(course);
-        // New connections wait after the active server has announced its stop. Only a new opening of the pool ends that wait. A
-        // change of `course` does not, because a late heartbeat changes it too.
+        // After the active server has announced that it stops, the forwarder holds new connections. End that hold only when the
+        // pool has been opened again. A change of `course` is no sign of a new active server, because a late heartbeat changes it
+        // too.
         if std::mem::replace(&mut portals.opening, devices.opening()) != devices.opening() {
             portals.forwarder.forget_stop();
         }

@@ -126,7 +126,7 @@ pub struct Standby {
 impl Standby {
     /// Creates a standby for `pool`, whose devices are listed in `devices`.
     pub fn new(daemon: Daemon<'_>, devices: &[Entry], pool: Uuid) -> Self {
-        // From now on the active server reports the pool's problems.
+        // Forget the alerts' state, because the active server reports the pool's problems while this server is a standby.
         daemon.credentials.alerts.forget();
         Self {
             links: Arc::clone(daemon.links),
@@ -189,7 +189,7 @@ impl Standby {
             }
             self.devices.remember_counters()?;
             match signals.next_within(LOOK_EVERY.saturating_sub(began.elapsed())) {
-                // A standby has no files to reload, and the loop reads the devices next anyway.
+                // Nothing to do: a standby has no files to reload, and the next round of the loop reads the devices anyway.
                 None | Some(Order::Reload | Order::Look) => {}
                 Some(order) => return Ok(Turn::Ends(order)),
             }

@@ -21,7 +21,8 @@ use crate::{Notice, addresses, talk};
 
 /// The interval between two proofs.
 const PROVE_EVERY: Duration = Duration::from_secs(1);
-/// For this long after its start a server sends no incomplete proof: it is still opening devices and waiting for a heartbeat.
+/// For this long after its start, a standby sends a proof only if all devices are open and show the heartbeat. An earlier proof
+/// would report problems that only come from the startup.
 const FIRST_LOOKS: Duration = Duration::from_secs(2);
 
 /// The checks that a proof reports, the latest proof, and the active server's answer.
@@ -110,7 +111,7 @@ impl Standby {
         }
     }
 
-    /// Checks everything that a takeover needs, and tells the active server, if a proof is due.
+    /// If a proof is due, checks everything that a takeover needs, and sends the result to the active server.
     pub(super) fn prove(&mut self) -> Result<(), Failure> {
         let prover = &mut self.prover;
         prover.take_answer();
@@ -126,8 +127,8 @@ impl Standby {
         };
         self.devices.check_write_protection()?;
         let from = self.proof(&notice);
-        // A standby that has lost its devices reports that with the last heartbeat that it saw. This works until the active
-        // server refuses that heartbeat as too old.
+        // Each request must name a recent heartbeat. A standby that has lost its devices names the last one that it read. So it
+        // can still report the loss, until the active server refuses that heartbeat as too old.
         let Some(last) = self.devices.heartbeat() else {
             return Ok(());
         };
@@ -168,7 +169,8 @@ impl Standby {
         let condition = worker::condition(state);
         proof.state_directory = condition.fault(state);
         let is_blocker = match condition {
-            // A takeover needs free space in the state directory only with local disks, to store the ballot.
+            // A full state directory prevents a takeover only in a pool of local disks, where the new ballot must be stored
+            // there.
             Condition::Full(shortage) => shortage.blocks_writes && self.links.is_in_pool(),
             Condition::Failing(_) | Condition::Hung(_) => true,
             Condition::Well => false,
@@ -193,7 +195,8 @@ impl Standby {
         proof.notes.extend(absent.into_iter().map(|(_, what)| what));
         if let Some(why) = &self.me.options.without_certificate {
             let what = format!("it has no certificate until its daemon is restarted ({why})");
-            // With `--api`, fence agents could not reach this server after a takeover.
+            // With `--api`, the missing certificate is a blocker, because fence agents could not reach this server after a
+            // takeover.
             match self.me.options.api {
                 true => blockers.push(what),
                 false => proof.notes.push(what),

@@ -19,7 +19,7 @@ pub(super) struct Status {
     pub(super) view: Arc<Mutex<View>>,
     /// When the alerts last got this server's health.
     alerted: Instant,
-    /// The log already says why no server is active.
+    /// The warning that no server is active was already logged for the current outage.
     has_explained: bool,
 }
 
@@ -45,7 +45,8 @@ impl Status {
 }
 
 impl Standby {
-    /// Whether some server serves initiators. This uses the active server's latest answer, or else its heartbeat.
+    /// Whether some server is serving initiators. A recent answer of the active server decides that. Without one, the heartbeat
+    /// on the devices does.
     fn has_active_server(&self) -> bool {
         match self.prover.servers_within(STILL) {
             _ if self.devices.is_closed() => false,
@@ -55,7 +56,7 @@ impl Standby {
         }
     }
 
-    /// Updates the view, and tells the alerts if that is due.
+    /// Updates the `View` that operators' commands read, and periodically passes this server's health to the alerts.
     pub(super) fn show(&mut self) {
         let (devices, has_active_server) = (&self.devices, self.has_active_server());
         let (others, _) = devices.others();

@@ -46,7 +46,7 @@ pub(super) enum Outcome {
 }
 
 impl Standby {
-    /// Forgets the last takeover if a server is active again.
+    /// Forgets the failure and the fences of the last attempt to take over, if a server is active again.
     pub(super) fn forget_takeover_if_served(&mut self) {
         if self.devices.is_served(LEASE) {
             role::handle(Input::ServerSeen);
@@ -81,7 +81,8 @@ impl Standby {
             .unwrap_or_default();
         let fit = || servers.iter().filter(|it| it.automatic && !it.serving);
         let (others, reserved) = self.devices.others();
-        // The standbys take their turns in the order of their names.
+        // A rival is a standby that tries to take over before this one. Standbys take turns in the order of their names, and the
+        // previous active server is no rival.
         let is_rival =
             |it: &&KnownServer| Some(it.key) != last.map(|mark| mark.key) && it.name < self.me.name;
         let has_crashed =
@@ -132,8 +133,8 @@ impl Standby {
         still: Vec<ServingMark>,
         alone: bool,
     ) -> Result<Outcome, Failure> {
-        // If the state directory hangs, the takeover would hang too. This server could then no longer report that nobody serves
-        // the pool.
+        // Do not begin while the state directory hangs, because the takeover would hang too. This server could then no longer
+        // report that nobody serves the pool.
         if let Err(error) = worker::check(&self.me.state) {
             return Ok(self.not_taken_over(&error));
         }
@@ -161,7 +162,8 @@ impl Standby {
                     pool.withhold(record.withheld(key));
                     Ok(pool)
                 }
-                // Without the record, this server would not know which servers were removed, or what the others understand.
+                // Close the pool again. Without the record, this server would not know which servers were removed, or which
+                // features the other servers understand.
                 Err(error) => {
                     servers::leave(&pool).await;
                     Err(format!("{error}; {}", Unreadable::ADVICE))
@@ -189,7 +191,7 @@ impl Standby {
 /// A random pause before the next attempt, so that two servers do not block each other forever.
 fn pause() -> Duration {
     let mut byte = [0];
-    // Without random numbers, the servers still differ in the time that their attempts take.
+    // An error leaves a fixed pause. The servers still drift apart then, because their attempts take different times.
     let _ = getrandom::fill(&mut byte);
     Duration::from_millis(200 + 10 * u64::from(byte[0]))
 }

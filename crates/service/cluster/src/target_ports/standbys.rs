@@ -1,7 +1,9 @@
-//! The numbers of the portals that standbys forward. No two portals that serve at the same time have the same number.
+//! The target ports and NVMe port identifiers of the portals that standbys forward. No two portals that serve at the same time
+//! have the same number.
 //!
-//! If a standby's target ports are in use elsewhere, a multiple of 1,000 is added to them. So the number still shows the portal's
-//! position. A session uses that position to find the registrations that it has made at another server.
+//! If a standby's target ports are in use elsewhere, a multiple of 1,000 is added to them. So the remainder still shows the
+//! portal's position on its server. A session uses that position to find the registrations that its initiator has made through
+//! the matching portal of another server.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -106,7 +108,7 @@ impl TargetPorts {
             .sort_by(|one, other| one.server.cmp(&other.server));
     }
 
-    /// Frees the NVMe port identifiers of all but these servers.
+    /// Frees the NVMe port identifiers of every server that is not in `members`.
     pub fn keep_members(&mut self, members: &[String]) {
         self.nvme.retain(|entry| members.contains(&entry.server));
     }

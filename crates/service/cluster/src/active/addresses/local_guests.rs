@@ -17,7 +17,7 @@ use crate::record::LocalGuest;
 
 const AT_OWN_ADDRESS: &str = "would have no disks (logged in only at that server's own address)";
 
-/// How many guests a message names, and how many the pool stores for the next server.
+/// The most guest names that a message lists. `STORED_MAX` is the most that the pool stores for the next active server.
 const NAMED_MAX: usize = 5;
 const STORED_MAX: usize = 64;
 /// How long a guest may need to log in again after a change of servers.
@@ -30,25 +30,28 @@ const MISSED_FOR: SignedDuration = SignedDuration::from_hours(1);
 /// volumes.
 const REGISTRATIONS_EVERY: Duration = Duration::from_secs(30);
 
-/// How long a check of NVMe Keep Alives is remembered after it began, or after it last found one missing. Then a new check
-/// begins.
+/// Before a server stops for maintenance, each NVMe host must send a Keep Alive on a path that will remain: see `awaited_hosts`.
+/// That check is remembered for this long after it began, or after it last found a Keep Alive missing. Then a new check begins.
 const KEEP_ALIVE_CHECK: Duration = Duration::from_secs(5);
 
-/// What the active server remembers of the guests' paths.
+/// What the active server remembers about the guests' paths between two checks.
 #[derive(Default)]
 pub(crate) struct PathMemory {
-    /// When each guest was last seen with paths to only one server, by that server and the guest.
+    /// When each guest was last seen with paths to only one server. The map's key is the server's name and the guest's name.
     seen_only_at: BTreeMap<(String, String), Instant>,
-    /// When all guests were last found to be registered on a path to each server.
+    /// When a check last found no guest that is registered only on its paths to one server. `None` if the latest check found such
+    /// a guest, or if there was no check yet.
     registered_at: Option<Instant>,
-    /// By server: when the check of Keep Alives began, and when one was last missing.
+    /// By the name of a server that is to stop: when the check of NVMe Keep Alives began, and when it last found a Keep Alive
+    /// missing.
     keep_alive_checks: BTreeMap<String, (Instant, Instant)>,
     /// By server and guest: since when the guest has had no path to another server, although all servers were running.
     alone_since: BTreeMap<String, BTreeMap<String, Instant>>,
 }
 
 impl PathMemory {
-    /// Notes the guests that could have a path to another server than `server`, and have none.
+    /// Stores the `guests` that have paths only to `server`, although the other servers are running. A guest that was stored
+    /// before keeps its start time.
     fn note_alone<'a>(
         &mut self,
         server: &str,
@@ -113,7 +116,8 @@ impl ActiveServer {
         let silent = self.parts.service.silent_sessions();
         surviving.retain(|it| !silent.contains(&it.id));
         let surviving: BTreeSet<String> = surviving.iter().map(name_of).collect();
-        // QEMU has no multipath: each of its sessions is another disk.
+        // QEMU has no multipath: each of its sessions is a separate disk. So a QEMU guest loses a disk even if it has another
+        // session that survives.
         let of_qemu =
             BTreeSet::from_iter(self.parts.service.sessions_of_qemu().iter().map(|it| it.id));
         let is_local =
@@ -197,8 +201,9 @@ impl ActiveServer {
             .collect()
     }
 
-    /// The NVMe hosts that would lose a path if `server` stopped, and have sent no Keep Alive on another path since the check
-    /// began. The first call begins the check.
+    /// The NVMe hosts that would lose a path if `server` stopped, and have not yet shown that another path works. A host shows
+    /// that by a Keep Alive on that path. Only Keep Alives since the first call count, until [`KEEP_ALIVE_CHECK`] restarts the
+    /// check.
     pub(crate) fn awaited_hosts(&self, server: &str, counts: &dyn Fn(&str) -> bool) -> Vec<String> {
         let (lost, others) = self.sessions_by_loss_of(server);
         let hosts = lost.iter().filter(|it| it.nvme.is_some()).map(name_of);
@@ -283,11 +288,12 @@ impl ActiveServer {
         local.into_iter().chain(found).collect()
     }
 
-    /// The guests that have a session elsewhere, but have some `right` to a volume only on their paths to `server`.
+    /// The iSCSI guests that also have a session at another server, but for which `right` is true on some volume only on their
+    /// paths to `server`. `right` tests a path against the volume's keys, for example whether the path is registered.
     fn only_at(&self, server: &str, right: fn(&State, &Nexus) -> bool) -> BTreeSet<String> {
         let (mut lost, others) = self.sessions_by_loss_of(server);
         let with_paths = BTreeSet::from_iter(others.iter().map(name_of));
-        // An NVMe host is one registrant on all its paths.
+        // Skip NVMe sessions. An NVMe host has one registration for all its paths, so its rights are the same on each.
         lost.retain(|it| it.nvme.is_none() && with_paths.contains(&name_of(it)));
         let mut names = BTreeSet::new();
         if lost.is_empty() {
@@ -352,7 +358,7 @@ impl ActiveServer {
             });
         let missed = self.missed_guests(Timestamp::now());
         let guests: Vec<LocalGuest> = local.chain(missed).take(STORED_MAX).collect();
-        // A stopping daemon has closed the sessions itself, so it must not record that the guests have left.
+        // A stopping daemon has closed the sessions itself, so `guests` is incomplete. Keep the stored list for the next server.
         if self.parts.service.is_stopping() || self.record.lock().local_guests == guests {
             return Ok(());
         }
@@ -373,7 +379,8 @@ impl ActiveServer {
             let advice = "they would get reservation conflicts if that server failed; 'ringfence keys VOLUME' shows the registrations";
             let finding =
                 Finding::new("guests-registered-once", server, Level::Warning, what).advise(advice);
-            // A guest registers its paths one after the other.
+            // A guest registers its paths one after the other, so the warning waits a few seconds for the remaining
+            // registrations.
             (!names.is_empty()).then_some(Finding {
                 grace: Duration::from_secs(5),
                 ..finding

@@ -33,7 +33,8 @@ impl ActiveServer {
 
     /// Stores the target ports of this server's own portals in the pool, if they have changed.
     pub fn remember_target_ports(&self) -> Result<(), Failure> {
-        // Fail during an import, because the portals get the target ports of the imported pool only at its end.
+        // This lock fails during an import. That is intended: the portals get the imported pool's target ports only at the end of
+        // the import, and their old numbers must not be stored in that pool.
         let _shared = self.parts.pool_lock.shared()?;
         let _changing = self.addresses.listening.changing();
         let mut ports = self.target_ports()?;
@@ -43,7 +44,8 @@ impl ActiveServer {
         }
     }
 
-    /// Gives up the addresses of a pool that was exported.
+    /// Closes the portals of the pool addresses, removes those addresses from this server, and forgets the pool's record. It is
+    /// called after an export.
     pub fn let_addresses_go(&self) {
         let mut doubted = self.addresses.listening.changing();
         let record = self.record.take();
@@ -73,7 +75,8 @@ impl ActiveServer {
         Ok(())
     }
 
-    /// Takes the addresses of an imported pool.
+    /// Reads the record of an imported pool, and opens its pool addresses on this server. An address for which another host
+    /// answers is not opened.
     pub fn take_addresses(&self) -> Result<(), Failure> {
         let record = self.stored_record()?;
         let mut doubted = self.addresses.listening.changing();

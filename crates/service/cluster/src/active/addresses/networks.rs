@@ -1,4 +1,4 @@
-//! What health says about the active server's own addresses.
+//! The health warnings about the active server's own addresses and networks.
 
 use api::health::Level;
 use monitoring::health::Finding;

@@ -1,5 +1,5 @@
-//! The plan of a maintenance. The dry run shows it, and the maintenance acts on it. It judges volumes and standbys with the
-//! functions that predict a takeover for `health`.
+//! Finds out whether a computer can be shut down without harm to guests. A dry run shows the result, and a real maintenance acts
+//! on it. Volumes and standbys are judged by the same functions that predict a takeover for `health`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,16 +18,17 @@ pub(super) struct Plan {
     pub(super) obstacles: Vec<String>,
     /// At least one obstacle will not go away without an operator's action.
     pub(super) needs_operator: bool,
-    /// The only obstacle is a Keep Alive that has not come yet.
+    /// The only obstacle is that an NVMe host has not yet sent a Keep Alive on a path that would remain.
     pub(super) is_checking: bool,
     /// The standby that takes over, if the computer is the active server.
     pub(super) successor: Option<String>,
-    /// The guests that are logged in, and have to keep their disks.
+    /// The guests that are logged in, and must not lose their disks. Fenced guests and those accepted by the operator are left
+    /// out.
     pub(super) guests: BTreeSet<String>,
 }
 
 impl ActiveServer {
-    /// Plans the maintenance of `server`. The volumes and guests with the names `accepted` may pause.
+    /// Plans the maintenance of `server`. `accepted` names the volumes and guests whose interruption the operator accepts.
     pub(super) fn plan_maintenance(
         &self,
         server: &str,
@@ -72,7 +73,8 @@ impl ActiveServer {
             ));
         }
 
-        // This comes last, so that the Keep Alives are recent when the pool acts on them.
+        // An NVMe host shows by a Keep Alive that its remaining path works. This check comes last, so that the Keep Alives are
+        // still recent when the maintenance proceeds.
         if plan.obstacles.is_empty() && stored.is_none_or(|it| !it.is_ready) {
             let awaited = self.awaited_hosts(server, &counts);
             plan.is_checking = !awaited.is_empty();
@@ -92,8 +94,8 @@ impl ActiveServer {
         plan: &mut Plan,
     ) -> Result<(), Failure> {
         if let Some(roster) = self.parts.links.roster() {
-            // Read the devices' states first. Otherwise a device that returns in between would make a copy that is only
-            // temporarily missing look like a case for the operator.
+            // Read the devices' states before the forecast. In the other order, a device could return in between. A volume would
+            // then seem to lack a copy although all devices are present, which would wrongly set `needs_operator`.
             let has_all_devices = self.device_states()?.iter().all(|it| it.unusable.is_none());
             let (pool, paused) = (Arc::clone(&self.parts.pool), accepted.to_vec());
             let states =

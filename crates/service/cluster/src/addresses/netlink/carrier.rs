@@ -1,7 +1,7 @@
-//! Whether an interface reaches its network.
+//! Whether an interface has a carrier on the physical network.
 //!
-//! A bridge has a carrier while any of its ports has one. On a hypervisor the ports of the guests always do, so the kernel's flag
-//! would hide a pulled cable.
+//! The kernel reports a carrier for a bridge while any of its ports has one. On a hypervisor, the virtual ports of the guests
+//! always have one, so the bridge's flag would hide a pulled cable.
 
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
 
@@ -42,7 +42,8 @@ fn is_cut_off(bridge: &LinkMessage, all: &[LinkMessage]) -> bool {
 /// Whether `link` has a carrier. A bridge, or a VLAN on a bridge, also needs one on an uplink. `all` lists this computer's
 /// interfaces.
 pub(super) fn is_present(link: &LinkMessage, all: &[LinkMessage]) -> bool {
-    // The interface below a VLAN may be in another namespace, where its index means something else.
+    // A VLAN names its parent interface by an index. If the parent is in another network namespace, that index must not be looked
+    // up in `all`.
     let is_local = !link
         .attributes
         .iter()

@@ -1,7 +1,7 @@
 //! Decodes only those attributes of the kernel's answers that the daemon uses.
 //!
-//! The library refuses a whole message for one attribute that it does not understand, such as an alias that is no UTF-8, or a
-//! counter that a new kernel has extended. The pool's addresses must not depend on those.
+//! The netlink library refuses a whole message if it cannot decode one attribute, such as an alias that is not UTF-8, or a
+//! counter that a new kernel has extended. Such an attribute must not keep the daemon from assigning the pool addresses.
 
 use std::convert::Infallible;
 

@@ -1,9 +1,9 @@
 //! Detects that the guests' network has failed at this server although its carrier is up.
 //!
-//! A server cannot tell a dead network from idle guests, and a standby cannot tell whose network has failed. So the pool moves
-//! only if both agree: no initiator reaches this server, and a standby gets no answer at a pool address but reaches a guest or a
-//! gateway there. The pool records the handover. It does not move for this reason again until a standby gets an answer at every
-//! address.
+//! The active server cannot tell a dead network from idle guests, and a standby cannot tell whose network has failed. So the pool
+//! is handed over only if both see the fault. No initiator reaches the active server. A standby gets no answer at a pool address,
+//! but reaches a guest or a gateway in that network. The pool records the handover, and is not handed over for this reason again
+//! until a standby gets an answer at every address.
 //!
 //! On shared disks without a pool address, the standby tries this server's portals instead, and all of them must fail.
 
@@ -46,8 +46,8 @@ impl Members {
         is_cut_off && (has_detours || !self.service.hears_an_initiator())
     }
 
-    /// Checks once whether this server is cut off from the guests' network. `since` keeps the time since which all conditions of
-    /// this module have held.
+    /// Checks once whether this server is cut off from the guests' network: no initiator reaches it, and a standby reaches that
+    /// network but not this server. `since` keeps the time at which that state began.
     pub(super) fn unreached(
         &self,
         since: &mut Option<Instant>,
@@ -55,7 +55,7 @@ impl Members {
         let begun = since.take().unwrap_or_else(Instant::now);
         let mut heard = self.active.reports();
         heard.retain(|_, heard| heard.at.elapsed() < VALID);
-        // One standby that gets all answers proves that this server's network works.
+        // If any standby gets an answer at every address, this server's network works.
         let mut reports = heard.values().map(|heard| attempts(&heard.says));
         let is_reached = reports.any(|all| !all.is_empty() && all.iter().all(|it| it.answers));
         let has_moved = self.active.has_moved_for_network();

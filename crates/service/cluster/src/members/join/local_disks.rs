@@ -1,4 +1,5 @@
-//! Computers that join the pool with their local disks: the invitation, and both ends of accepting it.
+//! Joining a pool of local disks: making an invitation, the request of the invited computer, and its admission by the active
+//! server.
 
 use std::path::PathBuf;
 
@@ -141,7 +142,8 @@ impl Members {
                 .advise("give it one: ringfence serve --server NAME")
         })?;
         self.links.start()?;
-        // An interrupted first join may have left a roster in the pool. Continue from its revision.
+        // An interrupted first join may have stored a roster in the pool's record. Start from its revision, so that the new
+        // roster is newer.
         let revision = self
             .active
             .stored_roster()
@@ -162,7 +164,8 @@ impl Members {
         join: Join,
         reply: &mut dyn FnMut(Result<Joined, Failure>),
     ) {
-        // Anybody can send this request, so check the invitation before waiting for the lock.
+        // The sender is not authenticated yet. Check its invitation first, so that a stranger cannot wait for the lock or hold
+        // it.
         if let Err(failure) = invitation::check(
             &self.state,
             &join.secret,
@@ -179,7 +182,7 @@ impl Members {
         let joined = self.admit_now(join);
         let restarts = was_single && self.links.is_in_pool();
         if restarts {
-            // A command that follows the reply must wait for the restart.
+            // Announce the restart before the reply is sent, so that a command given right after the reply waits for the restart.
             daemon_process::restart::announce(true);
         }
         reply(joined);
@@ -262,7 +265,8 @@ impl Members {
         }
         if !self.links.is_in_pool() {
             self.storage.make_durable_for(&peer.name)?;
-            // This stores the server's key, which must be the same after the restart.
+            // The call is made only to store this server's key in the state directory. The key must be the same after the
+            // restart.
             self.active.set_shared_pool(None)?;
             self.active.change_record(|record| record.servers.clear())?;
         }
@@ -324,7 +328,8 @@ impl Members {
                 "a server or witness that joins must have none: remove its devices ('ringfence device remove'), and add them to the other pool \
                  afterwards",
             )?;
-        // This stores the server's key, which must be the same if the join has to be repeated.
+        // The call is made only to store this server's key in the state directory. The key must be the same if the join has to be
+        // repeated.
         self.active.set_shared_pool(None)?;
 
         member::join(

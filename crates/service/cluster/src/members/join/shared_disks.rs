@@ -151,7 +151,8 @@ impl Members {
             std::thread::sleep(A_SIGN);
             let moves = look(disks)?.is_none_or(|(now, _)| now != mark);
             if !moves {
-                // The serving mark has not changed, so its server has died, and there is nobody to ask.
+                // The request failed and the serving mark has not changed, so the active server has died. Join as if no server
+                // were active.
                 return Ok(Vec::new());
             }
         }
@@ -187,7 +188,7 @@ impl Members {
             self.log.record(joined);
             self.active.server_list()
         });
-        // Last, because the restart waits only briefly for the reply to be sent.
+        // Ask for the restart last, because the restart waits only briefly for the reply to be sent.
         if needs_restart {
             self.active.leave(
                 "its disks bypass the page cache from now on".to_owned(),

@@ -12,7 +12,7 @@ use volume_manager::pool::servers;
 
 use crate::members::Members;
 
-/// How long the keeper may take to move the computer's vote and keys.
+/// How long the keeper may take to move a computer's vote, and its copies of the volumes' keys, to other computers.
 const PATIENCE: Duration = Duration::from_secs(60);
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
@@ -107,7 +107,8 @@ impl Members {
         self.need_local_disks(false)?;
         self.active
             .change_record(|record| (record.servers, record.roster) = Default::default())?;
-        // Stop the periodic work first. It would write the devices' lent addresses into the device list again.
+        // Stop the periodic work first. `become_single` writes plain local paths into the device list, and that work would
+        // replace them with `head://` addresses again.
         stop_chores();
         self.active.become_single(&mut self.storage.lock_list())?;
         self.active.start_again("it is a single server again");

@@ -18,7 +18,8 @@ use crate::role;
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
 impl Members {
-    /// Checks that a server does not report any more, and fences it unless it is `dead`.
+    /// Refuses to remove a server that is still sending reports. Otherwise fences that server, unless the operator has declared
+    /// it `dead`, and returns its entry.
     pub(super) fn shut_out(&self, name: &str, dead: bool) -> Result<KnownServer, Failure> {
         let server = self
             .server_named(name)
@@ -103,8 +104,9 @@ impl Members {
         if is_off {
             return Ok(());
         }
-        // Reservations stop the server's writes, but not its next takeover. Only a version that reads its removal in the notice
-        // refrains from taking over, and a version without features does not.
+        // The server is not off, so only reservations fence it. They stop its writes, but it could take the devices again. A
+        // newer version does not, because it reads in the notice that it was removed. A version that reports no features is too
+        // old for that.
         if server.features.is_empty() {
             return Err("its version would take the pool over again if it came back".to_owned());
         }

@@ -25,17 +25,18 @@ struct Serving {
 }
 
 impl Serving {
-    /// Whether the first join has just stored the roster. The pool becomes shared only after the restart that follows.
+    /// Whether this daemon is between the pool's first join and the restart that follows it. The roster is stored then, but the
+    /// pool is not shared yet.
     fn is_restarting(&self) -> bool {
         self.members.links.is_in_pool() && !self.members.active.is_shared()
     }
 }
 
-/// The [`Service`] of a daemon.
+/// The [`Service`] that answers the requests which other computers send over the links.
 pub struct Requests {
     links: Weak<Links>,
     probes: Weak<Probes>,
-    /// Wakes the standby.
+    /// Sends `Order::Look` to the standby's loop, so that it reads the devices at once.
     orders: mpsc::Sender<Order>,
     serving: OnceLock<Serving>,
     /// The files that this server has created at the request of another server. [`Call::DeleteFile`] deletes only these.

@@ -1,4 +1,5 @@
-//! A standby follows the pool's settings for HTTPS, and exchanges the key of its CA with the active server.
+//! A standby copies the pool's HTTPS settings from the notice, and exchanges the private key of the pool's CA with the active
+//! server.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -31,8 +32,8 @@ impl KeyCopier {
         }
     }
 
-    /// Starts an exchange with the server that wrote `notice`, if only one of the two has the key. It does not wait for the
-    /// network.
+    /// Stores the HTTPS settings of `notice`. If only one of this standby and the active server has the CA's key, it also starts
+    /// an exchange of that key. It does not wait for the network.
     pub(super) fn follow(&mut self, notice: &Notice, links: &Arc<Links>) {
         self.https.follow(notice.https.as_ref(), &notice.addresses);
         let is_busy =
@@ -57,7 +58,7 @@ impl KeyCopier {
         let exchange = move || {
             let answer =
                 route.ask::<Result<Option<String>, Failure>>(Topic::CaKey, &request, VALID);
-            // Health reports a server that lacks the key.
+            // A failure needs no warning here, because health reports a server that lacks the key.
             if let Err(failure) = answer.and_then(|key| https.receive_key(key?)) {
                 tracing::debug!(%failure, "the key of the pool's CA was not copied");
             }

@@ -42,7 +42,8 @@ impl EventCopier {
         let (copies, route) = (Arc::clone(&self.copies), Route::to(notice, links));
         let thread = std::thread::Builder::new().name("copy-events".to_owned());
         let started = thread.spawn(move || {
-            // Health reports a server that does not answer, and a state directory that is full.
+            // A failure needs no warning here, because health reports its causes: a server that does not answer, or a full state
+            // directory.
             exchange(&copies, &route, last)
                 .inspect_err(|failure| tracing::debug!(%failure, "the events were not copied"))
                 .ok()

@@ -58,7 +58,7 @@ impl OpenDevice {
                     Ok(_) => Some("it has the label of another device".to_owned()),
                     Err(error) => Some(error.to_string()),
                 };
-                // The device may have been closed meanwhile.
+                // The send fails if the device was closed meanwhile. Nobody needs the result then.
                 drop(report.send(problem));
             }));
         }

@@ -17,7 +17,7 @@ use crate::Notice;
 use crate::call::Search;
 use crate::standby_view::{ComputerSeen, Votes};
 
-/// The devices of a notice, as the state directory records them.
+/// Converts the devices that `notice` lists to the form in which the state directory stores them.
 pub(super) fn known(pool: Uuid, notice: &Notice) -> Known {
     let devices = notice.devices.iter();
     let devices = devices.map(|it| KnownDevice::at(it.uuid, &Entry::shared(it.path.clone())));
@@ -32,8 +32,8 @@ fn computer_of(path: &Path) -> Option<String> {
 }
 
 impl PoolOpener {
-    /// Opens the device at `address`. If that fails, or yields a device that is open already, the disk's server searches for a
-    /// missing one.
+    /// Opens the device at `address`. If that fails, or if the disk there is already open under another address, the server that
+    /// has the disk searches its disks by label for a missing device.
     pub(super) fn open_lent(
         &self,
         links: &Links,
@@ -87,7 +87,8 @@ impl Devices {
         self.away.keys().filter_map(search).collect()
     }
 
-    /// Ends the searches once all devices are open, and returns the votes that this server reaches. `None` on shared disks.
+    /// Counts the voters that this server reaches. `None` on shared disks. Once all devices of the current notice are open, it
+    /// also stops searching for further disks.
     pub(in crate::standby) fn follow_votes(&mut self) -> Option<Votes> {
         if !self.links.is_in_pool() {
             return None;

@@ -29,7 +29,7 @@ impl Devices {
             let looks = disks.iter().map(|disk| {
                 boxed(async move {
                     let begun = reactor::now();
-                    // The device has not answered the previous read yet.
+                    // An earlier read has timed out and is still pending. Do not queue another read behind it.
                     if disk.abandoned() > 0 {
                         return (begun, begun, Reading::Late);
                     }
@@ -103,8 +103,9 @@ impl Devices {
             .notice
             .as_ref()
             .map_or(0, |notice| notice.devices.len());
-        // Unless the notice is current, use the larger count. This server's own list may have devices that have left the pool,
-        // but also devices that are newer than the notice.
+        // Tell `watch` how many devices the pool has. If the notice may be out of date, use the larger of its count and this
+        // server's own count. This server's list may have devices that have left the pool, but also devices that are newer than
+        // the notice.
         self.watch.has_devices(match self.is_notice_current {
             true => listed,
             false => listed.max(self.open.len() + self.away.len()),
@@ -112,14 +113,15 @@ impl Devices {
         Ok(has_new_route)
     }
 
-    /// In a pool of local disks only the voters count for a takeover. The configuration says which devices they are.
+    /// In a pool of local disks, reads from the configuration which devices are voters, and passes them to `watch`. Only the
+    /// voters count towards the majority for a takeover.
     pub(in crate::standby) fn count_voters(&mut self) -> Result<(), Failure> {
         if !self.links.is_in_pool() {
             return Ok(());
         }
         let mut voters = BTreeSet::new();
         if self.watch.is_any_free(reactor::now()) {
-            // Reading the configuration over a lossy link would delay the takeover.
+            // Read only from devices that answer and whose links are healthy. A read over a lossy link would delay the takeover.
             let is_prompt = |open: &&OpenDevice| {
                 let computer = open.disk.computer();
                 open.is_answering

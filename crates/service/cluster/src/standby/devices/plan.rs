@@ -1,4 +1,5 @@
-//! The devices with which this server would take over. The proof reports this plan, and the takeover carries it out.
+//! The *plan*: the devices on which this standby would rely in a takeover. The standby's proof reports the plan, and the takeover
+//! uses the same one.
 
 use std::sync::Arc;
 
@@ -18,7 +19,8 @@ use crate::proof::{StandbyProof, unseen};
 
 impl OpenDevice {
     /// Whether a read of the device has timed out and is still pending. A device that is reconnecting counts only if it has hung
-    /// before, because the previous active server may just be restarting.
+    /// before. Otherwise it may be a disk of the previous active server, which is only restarting, and the takeover should still
+    /// use it.
     fn is_late(&self) -> bool {
         self.disk.abandoned() > 0 && (self.hangs || !self.disk.is_reconnecting())
     }
@@ -43,7 +45,7 @@ impl Devices {
                 .filter(|_| needs_reservation))
     }
 
-    /// Whether the plan has no device at all.
+    /// Whether this standby has no device on which a takeover could rely.
     pub(in crate::standby) fn is_blind(&self) -> bool {
         self.open.iter().all(|it| self.left_out(it).is_some())
     }
@@ -58,8 +60,9 @@ impl Devices {
         self.open.iter().any(|it| it.disk.is_foreign_lun())
     }
 
-    /// The one server whose link loses packets, if the links to the other computers are healthy and those have a majority.
-    /// Opening the pool with that server's disks would keep the guests waiting, so its disks are taken back afterwards.
+    /// The server whose link loses packets, if it is the only such computer, and the other computers have a majority without it.
+    /// Opening the pool with that server's disks would keep the guests waiting. So the pool opens without them, and adds them
+    /// afterwards.
     fn server_with_bad_cable(&self) -> Option<String> {
         let mut troubled = self.links.roster()?.computers;
         troubled.retain(|it| self.links.quality(&it.name).has_trouble);
@@ -74,9 +77,9 @@ impl Devices {
         (2 * votes > voters.len() && !server.is_witness).then_some(server.name)
     }
 
-    /// Returns the devices to open the pool with, and whether a device of the plan is left out because it is late. Devices
-    /// outside the plan are included too, unless they are late. Devices behind a bad cable are included only if an earlier
-    /// attempt `has_failed`.
+    /// Returns the open devices with which to open the pool. They include those on which the takeover does not rely (see
+    /// `left_out`), but not those with a read that has timed out. The flag says that a device on which it does rely was skipped
+    /// for such a read. The disks of a server with a lossy link are included only if an earlier attempt `has_failed`.
     pub(in crate::standby) fn sources(&self, has_failed: bool) -> (Vec<DeviceSource<Disk>>, bool) {
         let shunned = self.server_with_bad_cable().filter(|_| !has_failed);
         let is_shunned = |it: &&OpenDevice| {
@@ -127,7 +130,8 @@ impl Devices {
         Ok(())
     }
 
-    /// Writes the state of each device of `notice` into `proof`, and adds those outside the plan to `problems`. Returns the plan.
+    /// Writes the state of each device of `notice` into `proof`, and adds a message to `problems` for each unusable device.
+    /// Returns the devices on which a takeover would rely.
     pub(in crate::standby) fn prove(
         &self,
         notice: &Notice,
@@ -153,7 +157,8 @@ impl Devices {
                 proof
                     .still
                     .extend((!open.has_heartbeat()).then_some(device.uuid));
-                // The open session does not need the secret file, but the next start does.
+                // Check that the device's secret file is still readable. The open session does not need that file, but the next
+                // start does.
                 if let Some(Err(failure)) = open.entry.secret_file.as_deref().map(secret::load) {
                     let name = &device.name;
                     proof
