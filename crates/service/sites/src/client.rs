@@ -1,4 +1,4 @@
-//! Calls another site.
+//! The client that sends pairing and replication requests to another site.
 
 use std::collections::VecDeque;
 use std::io::{self, BufWriter, Write};
@@ -25,7 +25,7 @@ use crate::directory::Site;
 const CONNECTIONS: usize = 4;
 /// How long one address may take to accept a connection.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(4);
-/// Small frames are collected into TLS records of a useful size.
+/// The size of the write buffer, which collects small frames into larger TLS records.
 const WRITE_BYTES: usize = 64 << 10;
 
 type Stream = StreamOwned<ClientConnection, Socket>;
@@ -41,7 +41,7 @@ pub struct Tuning {
 
 /// The settings and the byte counter of the replica group for which a [`Client`] sends.
 pub struct Sending {
-    /// Returns the current settings. They may change during a transfer.
+    /// Returns the group's current settings. They may change while data is being sent.
     pub tuning: Box<dyn Fn() -> Tuning + Send + Sync>,
     /// Counts the bytes that are sent, after compression.
     pub wire_bytes: Arc<AtomicU64>,
@@ -58,7 +58,7 @@ struct Shared {
     /// Limits the total rate of all connections. Its times are measured from `created`.
     rate: Rate,
     created: Instant,
-    /// The position of the address that has worked last.
+    /// The index, in the site's addresses, of the address that last worked.
     preferred: AtomicUsize,
     queue: Mutex<Queue>,
     changed: Condvar,
@@ -253,7 +253,7 @@ impl Drop for Client {
         let mut queue = self.0.queue.lock();
         queue.is_closed = true;
         for socket in queue.sockets.iter().filter_map(Weak::upgrade) {
-            // The other end may have closed it first.
+            // An error is ignored, because the other end may have closed the connection first.
             let _ = socket.shutdown(Shutdown::Both);
         }
         self.0.changed.notify_all();
@@ -279,12 +279,13 @@ impl Shared {
             }
             let result = self.exchange(&mut connection, &call.request, call.frames);
             if result.is_err() {
-                // Fail the queued calls too. Otherwise each would fail in the same way, one after the other.
+                // The connection has failed, so fail the queued calls too. Otherwise each would wait for the same failure, one
+                // after the other.
                 for waiting in self.queue.lock().calls.drain(..) {
                     let _ = waiting.reply.send(result.clone());
                 }
             }
-            // The caller may have been interrupted.
+            // The send fails if the caller has stopped waiting. Nobody needs the result then.
             let _ = call.reply.send(result);
         }
     }

@@ -14,17 +14,18 @@ use sha2::{Digest, Sha256};
 
 use crate::connection::{PROTOCOL, Pairing};
 
-/// The most sites of a pool, and the most invitations that are open. A new invitation replaces the oldest.
+/// The most sites of a pool, and the most invitations that it stores. Beyond that, a new invitation replaces the oldest.
 const MOST_SITES: usize = 16;
 /// The most addresses of a site.
 const MOST_ADDRESSES: usize = 8;
 
-/// The pool's document. All its servers use the same key, so the other sites notice no failover.
+/// The pool's document about sites. It includes this site's TLS key. All servers of the pool use that key, so the other sites see
+/// the same certificate after a failover.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Directory {
     key_pem: String,
-    /// Where the active server listens.
+    /// The address at which the active server listens for other sites.
     pub listen: Option<SocketAddr>,
     /// The other sites by name.
     pub sites: BTreeMap<String, Site>,
@@ -115,7 +116,7 @@ impl Directory {
         })
     }
 
-    /// How many sites and invitations it has.
+    /// The number of sites plus the number of invitations.
     pub fn entries(&self) -> usize {
         self.sites.len() + self.invitations.len()
     }

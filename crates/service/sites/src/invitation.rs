@@ -1,4 +1,4 @@
-//! The line that an operator takes from one site to the other.
+//! An invitation to pair two sites: one line of text that an operator copies from one site to the other.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,4 +1,4 @@
-//! Answers other sites.
+//! The port at which this site accepts pairing and replication requests from other sites.
 
 use std::io::{self, BufWriter, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -57,12 +57,12 @@ struct Shared {
     address: SocketAddr,
     identity: Arc<Identity>,
     handler: Arc<dyn Handler>,
-    /// One entry for each connection of a site.
+    /// The calling site's fingerprint for each open connection. A site with several connections appears several times.
     callers: Mutex<Vec<Fingerprint>>,
     is_closed: AtomicBool,
 }
 
-/// Counts a connection of a site until it is dropped.
+/// A guard that keeps one connection in `Shared::callers`. Dropping it removes the entry.
 struct Counted<'a>(&'a Shared, &'a Fingerprint);
 
 impl Drop for Counted<'_> {
@@ -181,7 +181,8 @@ impl Shared {
             if self.is_closed.load(SeqCst) {
                 return Ok(());
             }
-            // The request runs to its end even if the connection fails.
+            // If the connection fails while the request runs, keep waiting until the request has ended. Only its reply is
+            // dropped.
             let mut is_alive = true;
             let mut wait = |replied: mpsc::Receiver<Reply>| loop {
                 match replied.recv_timeout(STILL_WORKING_EVERY) {

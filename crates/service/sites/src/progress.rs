@@ -1,4 +1,4 @@
-//! Keeps a slow link from being taken for a dead one.
+//! Keeps a slow connection between two sites from being mistaken for a dead one.
 //!
 //! A request can wait for minutes in the buffers of sockets and tunnels, where its sender sees no progress. So the receiver
 //! reports that the request is arriving, and the sender waits for as long as it gets such reports.
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use replication::wire::STILL_WORKING;
 
-/// Reads a request, and tells its sender that parts of it arrive.
+/// A reader that periodically writes `STILL_WORKING` back to the sender while bytes of a request keep arriving.
 pub(crate) struct Reporting<'a, S> {
     stream: &'a mut S,
     every: Duration,
@@ -37,7 +37,8 @@ impl<S: Read + Write> Read for Reporting<'_, S> {
     }
 }
 
-/// Repeats a write that has timed out, for as long as the number of `unread` bytes from the other end grows.
+/// Retries a `write` that has timed out, for as long as the other site keeps sending progress reports. The reports are not read
+/// here, so they show as a growing number of `unread` bytes in the socket.
 pub(crate) fn write_while_heard(
     mut write: impl FnMut() -> io::Result<usize>,
     mut unread: impl FnMut() -> io::Result<u64>,
