@@ -62,7 +62,8 @@ pub(super) fn check(options: &Options) -> Result<(), MethodFailure> {
     parse(options).map(drop)
 }
 
-/// Checks that a fence would find the socket. It does not connect, because QEMU serves one client and a fence must not wait.
+/// Checks that the socket exists, unless `missing=off` is set. It does not connect, because QEMU serves one client at a time, and
+/// a real fence would have to wait for this check.
 pub(super) fn probe(options: &Options) -> Result<(), MethodFailure> {
     let settings = parse(options)?;
     match settings.missing_is_off || settings.socket.exists() {
@@ -213,7 +214,7 @@ impl Monitor {
                         reason: "QEMU closed the connection".into(),
                     });
                 }
-                // A process that is killed resets its connections.
+                // If QEMU is killed, its connection is reset. That counts as the end of the connection.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset && seen(None) => {
                     return Ok(());
                 }

@@ -33,7 +33,7 @@ pub(super) fn connect(path: &Path, deadline: Instant) -> Result<UnixStream, Unre
         match attempt(path) {
             Ok(stream) => return Ok(stream),
             Err(Errno::NOENT) => return Err(Unreachable::Missing),
-            // Connecting to a regular file is refused too, but says nothing about a process.
+            // A connection to a regular file is refused too. So a refusal counts only if the path is a socket.
             Err(Errno::CONNREFUSED) if is_socket(path) => {
                 refusals += 1;
                 if refusals == REFUSALS {

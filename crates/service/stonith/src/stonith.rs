@@ -15,7 +15,7 @@ const DIRECTORIES: [&str; 4] = ["/usr/local/sbin", "/usr/sbin", "/usr/local/bin"
 /// How long an agent may take for the action `metadata`.
 const METADATA_LIMIT: Duration = Duration::from_secs(20);
 
-/// The exit status of `status` for a computer that is off.
+/// The exit status of the action `status` if the guest or server is off.
 const STATUS_OFF: i32 = 2;
 
 /// The options that are known not to be secret. The values of all other options are removed from an agent's output.
@@ -53,8 +53,8 @@ pub(super) fn probe(
     }
 }
 
-/// Returns the options without `action`, and with a `plug` that names the computer to fence. Unless the operator has given `plug`
-/// or `port`, the plug is `nodename`, or else `member`. `nodename` alone is not enough, because some agents ignore it.
+/// Returns the options without `action`, and with a `plug` that names the guest or server to fence. Unless the operator has given
+/// `plug` or `port`, the plug is `nodename`, or else `member`. `nodename` alone is not enough, because some agents ignore it.
 fn for_computer(options: &Options, member: &str) -> Options {
     let mut options = options.clone();
     options.remove("action");
@@ -100,7 +100,7 @@ pub(super) fn fence(
     }
 }
 
-/// `off`, unless the options say `reboot`.
+/// The agent's action for a fence: `off`, unless the option `action` says `reboot`.
 fn action(options: &Options) -> Result<&'static str, MethodFailure> {
     match options.get("action").map(String::as_str) {
         None | Some("off") => Ok("off"),
@@ -111,7 +111,7 @@ fn action(options: &Options) -> Result<&'static str, MethodFailure> {
     }
 }
 
-/// The file of an agent.
+/// The path of the agent's program. A name that is not an absolute path is looked up in [`DIRECTORIES`].
 fn find(agent: &str) -> Result<PathBuf, MethodFailure> {
     if agent.starts_with('/') {
         return Ok(PathBuf::from(agent));
@@ -163,7 +163,7 @@ mod tests {
 
     use super::*;
 
-    /// Creates a fake fence agent. Its computer counts as on while the file `on` exists.
+    /// Creates a fake fence agent. The guest that it controls counts as powered on while the file `on` exists.
     fn agent(directory: &std::path::Path, body: &str) -> String {
         let path = directory.join("fence_test");
         let state = directory.join("on");
@@ -258,7 +258,7 @@ mod tests {
         let file = directory.path().join("child");
         let body = format!("sleep 600 & echo $! >{}; wait", file.display());
         let agent = agent(directory.path(), &body);
-        // On a busy computer the agent may be killed before it has started its child.
+        // Under load, the agent may be killed before it has started its child. So repeat until the child's PID was written.
         let child = tools::process::wait_for("an agent with a child", LONG, || {
             let failure =
                 fence(&agent, &Options::new(), "vm1", Duration::from_millis(300)).unwrap_err();
