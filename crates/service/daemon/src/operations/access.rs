@@ -68,7 +68,7 @@ api::handles! { Operations (self, operator, sink):
     GrantsTo { initiator } => self.access.grants_to(&initiator),
 }
 
-/// Who may use a volume: grants, sessions and certificates.
+/// The commands that show and control who may use a volume: grants, sessions and certificates.
 pub(crate) struct AccessOps {
     pool: Arc<Pool<Disk>>,
     threads: Threads,
@@ -85,7 +85,7 @@ pub(crate) struct AccessOps {
 
     /// The target name of a pool that was restored from a backup. The daemon uses it after its next restart.
     restored_name: Mutex<Option<String>>,
-    /// When the event log last got a warning that each token expires.
+    /// For each token that expires, when a warning about that was last written to the event log.
     token_warnings: Mutex<Repeats>,
 }
 
@@ -156,7 +156,8 @@ impl AccessOps {
         }
         if is_exclusive {
             check_alone(held.volume(), &initiator, access)?;
-            // An earlier command may have taken access away, and failed before the I/O had ended.
+            // An earlier command may have taken another initiator's access away, and failed before that initiator's I/O had
+            // ended. Wait for such I/O now, so that it cannot overlap the exclusive access.
             held.bring_in_line()?;
             if let Some(reason) = lookup::volume(&self.pool, name)?.writes_refused() {
                 return Err(
@@ -182,7 +183,8 @@ impl AccessOps {
         });
         adopted?;
         let volume = lookup::volume(&self.pool, name)?;
-        // A grant of full access takes nothing away.
+        // If the grant may have taken access away, check that no earlier write can still reach the disk. A grant of `rw` takes
+        // nothing away.
         if access != AccessRight::ReadWrite {
             check_no_write_is_left(&volume)?;
         }
@@ -213,8 +215,8 @@ impl AccessOps {
         })
     }
 
-    /// Removes a grant. A more general grant then applies, and it may allow less. So this waits for I/O in flight, as
-    /// [`AccessOps::grant`] does.
+    /// Removes a grant. A more general grant, such as one to a prefix or to `*`, then applies, and it may allow less. So this
+    /// function waits for the I/O in flight of initiators that lose access, as [`AccessOps::grant`] does.
     pub(super) fn grant_remove(
         &self,
         name: &str,
@@ -355,8 +357,8 @@ impl AccessOps {
             Some(prefix) => self.grants_to_prefix(prefix),
             None => self.grants_to_name(&initiator),
         };
-        // Refuse a malformed name, such as a list of names, unless a grant or a session has it. The operator would otherwise
-        // think that the result applies to each name in the list.
+        // Refuse a malformed name, such as several names pasted as one, unless a grant or a session has exactly that name. The
+        // operator would otherwise think that the result applies to each of the pasted names.
         if grants.iter().all(|grant| grant.through != initiator)
             && api::names::mistake(&initiator).is_some()
             && self
@@ -370,8 +372,9 @@ impl AccessOps {
         Ok(grants)
     }
 
-    /// Returns the grants that apply to one name. They come from the pool's records, because a volume has no logical unit while
-    /// it is being reopened. A client that revokes access must not miss such a volume.
+    /// Returns the grant that applies to `initiator` on each volume. The grants are read from the pool's records and not from the
+    /// logical units, because a volume has no logical unit while it is being reopened. A client that lists the grants in order to
+    /// revoke them must not miss such a volume.
     fn grants_to_name(&self, initiator: &str) -> Vec<GrantInForce> {
         let is_one = !matches!(
             Grantee::parse(initiator),
@@ -437,8 +440,8 @@ impl AccessOps {
     }
 }
 
-/// Refuses an exclusive grant while any other grant gives access to the volume. This includes a grant to a name that starts with
-/// the new prefix.
+/// Refuses an exclusive grant to `initiator` while any other grant gives access to the volume. If `initiator` is a prefix, a
+/// grant to a name that starts with this prefix counts as another grant too.
 fn check_alone(
     volume: &PoolVolume<Disk>,
     initiator: &str,

@@ -129,11 +129,12 @@ impl BackupOps {
         let changing_domains = self.fence_domains.hold_changes();
         let volumes = self.pool.volumes();
         let mut records: Vec<_> = volumes.iter().map(|volume| volume.record()).collect();
-        // Leave out views, which need their snapshot, and unfinished imports, which may never complete. Also leave out replicas,
-        // which the other site creates.
+        // Leave out views, because a view needs its snapshot, and a backup has no snapshots. Leave out volumes whose image is
+        // still being imported, because the import may never complete. Leave out replicas, because the other site creates them.
         records
             .retain(|record| !record.is_view() && !record.incomplete && record.replica.is_none());
-        // Volumes without a tenant come first, because their LUNs are also their internal numbers in the pool.
+        // Sort the volumes without a tenant first, so that a restore creates them first. The LUN of such a volume is also its
+        // internal number in the pool, and a tenant's volume could otherwise take that number.
         records.sort_by(|a, b| (a.tenant(), a.public_lun()).cmp(&(b.tenant(), b.public_lun())));
         // List the devices after reading the volume records, so that the list has every device that a record names.
         let infos = lookup::device_infos(&self.pool, &self.threads)?;
@@ -360,8 +361,9 @@ impl BackupOps {
     }
 }
 
-/// Records the current placement of the volumes (`now`) in the backup, unless a restore would find an equally good one. Also
-/// records the size that each device needs, if that is more than its current size.
+/// Records in the backup where the volumes are placed now (`now`), unless the search of a restore would find an equally good
+/// placement on the empty devices `new`. Also records the size that a new device needs to hold the same data, if that is more
+/// than the size of the device that it replaces.
 fn record_placement(backup: &mut Backup, volumes: &[CreateVolume], new: &NewDevices, now: Plan) {
     let quorum = &quorum_devices(backup);
     backup.placement = plan::to_record(Wanted { volumes, quorum }, &new.rooms, now);

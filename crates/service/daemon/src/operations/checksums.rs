@@ -47,7 +47,7 @@ pub(super) struct ChecksumChanges {
 }
 
 impl ChecksumChanges {
-    /// Reads the fields of a request.
+    /// Parses and validates the checksum settings of a request.
     pub(super) fn read(
         default: Option<ChecksumsDefault>,
         cache_bytes: Option<u64>,
@@ -70,7 +70,7 @@ impl ChecksumChanges {
         })
     }
 
-    /// Reads the fields of a backup.
+    /// Parses and validates the checksum settings of a backup.
     pub(super) fn of(backup: &Backup) -> Result<Self, Failure> {
         let verify_every = backup.verify_every.as_deref();
         Self::read(backup.checksums, backup.checksum_cache_bytes, verify_every)
@@ -97,7 +97,9 @@ fn is_verified_mirror(verify_every: Option<&str>, copies: usize) -> bool {
     copies > 1 && verify_every.is_some_and(|text| matches!(verify_period(text), Ok(Some(_))))
 }
 
-/// The argument `checksums` of a volume in a backup. It is left out where possible, so that older versions can read the backup.
+/// Returns the value of the field `checksums` for a volume in a backup. `None` leaves the field out, so that older versions can
+/// read the backup. It stands for "off", except that a restore turns checksums on for a mirrored volume with its own verification
+/// schedule. Such a volume therefore always gets an explicit value.
 pub(super) fn to_back_up(record: &VolumeRecord, copies: usize) -> Option<bool> {
     let is_on = record.checksums.is_some();
     (is_on || copies > 1 && record.verify.is_some()).then_some(is_on)
@@ -204,7 +206,8 @@ impl ChecksumOps {
         }
     }
 
-    /// Whether a new volume gets checksums. `None` leaves that to the pool.
+    /// Returns whether the request for a new volume with `copies` copies asks for checksums, explicitly or through a verification
+    /// schedule. `None` means that the pool's default applies.
     pub(super) fn of_request(&self, wanted: &VolumeCreate, copies: usize) -> Option<bool> {
         let is_implied =
             is_verified_mirror(wanted.verify_every.as_deref(), copies) && self.are_understood();
@@ -267,7 +270,8 @@ impl ChecksumOps {
             && self.settings()?.default.applies_to(2))
     }
 
-    /// Turns on the checksums of a thin volume whose slabs `jobs` are mirroring, if the pool's default requires that.
+    /// Turns on the checksums of the thin volume `name`, if the pool's default gives checksums to mirrored volumes. `jobs` are
+    /// the jobs that add a second copy to the volume's slabs. If the checksums cannot be turned on, the first job gets a warning.
     pub(super) fn add_to_mirror(
         &self,
         name: &str,

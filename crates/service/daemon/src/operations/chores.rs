@@ -1,4 +1,5 @@
-//! The chores run every few seconds. They watch the devices, keep the logical units in step with the pool, and measure the jobs.
+//! The *chores* are periodic work that runs every few seconds. They check the devices, update the logical units to match the
+//! pool, and measure the speed of jobs.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use crate::serving::Serving;
 const MEASURE: Duration = Duration::from_secs(1);
 /// How often the chores run when nothing wakes them.
 const LOOK: Duration = Duration::from_secs(5);
-/// How long the device chores pause after they have failed.
+/// How long the chores skip the checks of the devices after those checks have failed.
 const REST: Duration = Duration::from_secs(60);
 
 /// Tracks the logical units that may be out of date with respect to the pool and the fence domains.
@@ -162,8 +163,8 @@ impl Chores {
 
     /// Updates the logical units to match the pool. A volume that a command is changing is left for the next run.
     fn follow_the_pool(&self, unfollowed: &mut Unfollowed) {
-        // An import or export updates the logical units itself. The mailbox of a domain that is being created must not be
-        // served yet.
+        // Skip the update during an import or export, which updates the logical units itself. Also skip it while a fence domain
+        // is being changed, because the mailbox of a domain that is being created must not be served yet.
         let (shared, domains) = (self.locks.shared(), self.fence_domains.try_hold_changes());
         if shared.is_ok() && domains.is_some() {
             unfollowed.luns.extend(unfollowed.changed.take());

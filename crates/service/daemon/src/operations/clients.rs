@@ -1,4 +1,5 @@
-//! `client add`: the token or the certificate of a new client, and the commands that set it up.
+//! `client add`: creates the token or certificate for a new client of the API (Proxmox, Kubernetes or a Pacemaker node), and
+//! returns the shell commands that set up that client.
 
 use std::sync::Arc;
 
@@ -71,8 +72,9 @@ impl Operations {
             let issued = ca.issue(&add.name, &purpose, DEFAULT_CERTIFICATE_DAYS)?;
             let unreadable = || Failure::failed("the new certificate cannot be read");
             let certificate = issued.read().ok_or_else(unreadable)?;
-            // Record only the servers' own addresses that the client was given. The pool address is only a default, and is
-            // recorded once a fence agent has used it.
+            // Record with the certificate which of the servers' own addresses the node was given, so that the pool can warn when
+            // a node could not reach a server. A pool address is not recorded here, because it is only a default. It is recorded
+            // once the node's fence agent has used it.
             let given = |it: &String| setup.addresses.contains(it);
             let of_servers = https.servers.iter().flat_map(|server| {
                 let own = server
@@ -124,8 +126,8 @@ impl Operations {
         Ok(setup)
     }
 
-    /// Returns the fence domain, and checks that it has `member`. A replicated domain that another site serves is found too, so
-    /// that clients can be set up before a switch of sites.
+    /// Returns the fence domain, and checks that it has `member`. This also finds a replicated domain that another site serves,
+    /// so that clients can be set up at this site before it takes the domain over.
     pub(super) fn domain_with(
         &self,
         domain: &str,
@@ -147,7 +149,8 @@ impl Operations {
     }
 }
 
-/// Returns the addresses that the client connects to: the `given` ones, or else one that stays valid after a failover.
+/// Returns the addresses that the client connects to. These are the `given` ones, which a server's certificate must cover. If
+/// none is given, it is the first pool address in `of_pool`, or the only address of a single server.
 fn addresses(
     https: &Https,
     of_pool: Vec<String>,
@@ -290,7 +293,8 @@ impl Files {
 
     fn pcs(&self, domain: &str, members: &[String], hosts: &str) -> String {
         let [certificate, key, ca] = &self.paths;
-        // When two nodes split, the first fence request wins. Delay one side, so that the winner is predictable.
+        // When a cluster of two nodes splits, each node tries to fence the other, and the first request wins. Delay the fencing
+        // of the first node, so that this node predictably wins.
         let delay = match members {
             [first, second] => format!(" pcmk_delay_base=\"{first}:30s;{second}:0s\""),
             _ => String::new(),

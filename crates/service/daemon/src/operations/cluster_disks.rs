@@ -66,7 +66,8 @@ fn software_of(
         .find_map(|it| serde_json::from_value(it.labels.get(SOFTWARE)?.as_str().into()).ok());
     let present = match domain {
         Some(domain) if domain.fence_on_preempt => Some(ClusterSoftware::Pacemaker),
-        // `Node` and `FenceRingfence` use the same kind of domain, so only the request or the label can tell them apart.
+        // The kinds of software `Node` and `FenceRingfence` use the same kind of fence domain. So only the request or the
+        // volume's label can tell them apart.
         Some(_) if wanted.software.or(labelled) == Some(ClusterSoftware::Node) => {
             Some(ClusterSoftware::Node)
         }
@@ -194,7 +195,7 @@ impl Setup<'_> {
         })
     }
 
-    /// Creates the disks that are not among `own`, with these grants.
+    /// Creates the requested disks that do not exist yet, with `grants`. `own` lists the disks that the cluster already has.
     fn create_disks(
         &self,
         wanted: &ClusterAdd,
@@ -322,7 +323,8 @@ impl Setup<'_> {
         for volume in wanted.disks.keys() {
             self.admit(volume, [&grantee])?;
         }
-        // The volumes of a domain that was made by hand may have a grant for each initiator instead.
+        // A domain that was not created by this command may have volumes with a grant for each initiator, and none for the
+        // domain. Grant those volumes to the requested guests one by one.
         for volume in without_grant {
             self.admit(volume, wanted.guests.values().flatten())?;
         }

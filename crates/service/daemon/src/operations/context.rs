@@ -1,4 +1,5 @@
-//! The shared objects from which the parts of [`super::Operations`] are built.
+//! The shared objects from which the parts of [`super::Operations`] are built. A part, such as `VolumeOps`, handles the commands
+//! of one subject.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -28,8 +29,8 @@ use crate::threads::Threads;
 use crate::units::Units;
 use monitoring::job_endings::Endings;
 
-/// The shared objects of the daemon. Each part's constructor copies the ones that it needs. No part keeps the whole context, so
-/// the fields of a part show what it can reach.
+/// The shared objects of the daemon. The constructor of each part of the operations, such as `VolumeOps::new`, copies the objects
+/// that it needs. No part keeps the whole context, so the fields of a part show what it can reach.
 pub(super) struct Context {
     pub(super) pool: Arc<Pool<Disk>>,
     pub(super) threads: Threads,
@@ -57,7 +58,8 @@ pub(super) struct Context {
 }
 
 impl Context {
-    /// Makes this server the active one of an open pool. Also returns the objects of the daemon that the crate `cluster` needs.
+    /// Builds the context for an open pool, and makes this server the active one. Also returns the daemon's objects that the
+    /// crate `cluster` needs.
     pub(super) fn new(
         this_server: &ThisServer,
         pool: Arc<Pool<Disk>>,

@@ -1,4 +1,4 @@
-//! Devices of the pool.
+//! The commands that add, list, rename, evacuate, fail and remove devices, and that bring them back online.
 
 mod chores;
 mod list;
@@ -159,7 +159,8 @@ pub(crate) struct DeviceOps {
     list: Mutex<DeviceList>,
     /// A copy of `list` that can be read without its lock. The holder of that lock may be waiting for a device.
     listed: disks::device_list::Published,
-    /// The old target name of an imported pool. It is set once the change of name is logged, so that it is logged only once.
+    /// The target name stored in an imported pool, if it differs from the name being served. It is set when the event
+    /// `TargetRenamed` is logged, so that this event is logged only once.
     renamed_from: Mutex<Option<String>>,
     /// Which conditions of each device have already been logged.
     told: Mutex<Told>,
@@ -238,7 +239,8 @@ impl DeviceOps {
         if let Some(new) = new {
             cluster::local_disks::files::create(&self.links, &path, new.size_bytes, new.space)?;
         } else if cluster::local_disks::files::is_missing_here(&self.links, &path)? {
-            // Check this here, because the lender would open a deleted file if it still has a handle to it.
+            // Check here that the file exists. Opening it would not tell, because the lender reuses a handle that it still has to
+            // a deleted file.
             return Err(Failure::not_found(format!(
                 "the device cannot be opened: {} does not exist",
                 path.display()
@@ -293,7 +295,8 @@ impl DeviceOps {
         how: Joining,
         sink: &mut dyn Sink,
     ) -> Result<(), Failure> {
-        // Check for a LUKS container before opening the device. Opening an unlocked container would only report "in use".
+        // Check for a LUKS container before opening the device. If the container is unlocked, the open would fail with "in use",
+        // and the operator would not learn the real reason.
         let encryption = self.encryption.examine_new(path, how.force)?;
         // Retry for a while, because a device that has just left the pool may not be closed yet.
         let deadline = Instant::now() + patience::PATIENCE;
@@ -309,15 +312,16 @@ impl DeviceOps {
             _ => failure,
         });
         let device = Arc::new(opened?);
-        // Write back the kernel's cache before locking the list. It may hold gigabytes, and other commands must not wait for
-        // that.
+        // Write the kernel's cached data of the device to disk before locking the device list. The cache may hold gigabytes, and
+        // other commands must not wait for the lock that long.
         self.write_back(name, &device, sink)?;
         let mut list = self.lock_list();
         let others = lookup::device_infos(&self.pool, &self.threads)?;
         refuse_twice(&list, &others, path)?;
         self.encryption
             .admit(&path.display().to_string(), encryption)?;
-        // A failed device may have an entry at this path. Keep that entry, to restore it after an error.
+        // The device list may already have an entry at this path, for a failed device. Keep a copy of that entry, to put it back
+        // if the new device cannot be added.
         let before = list.get(path).cloned();
         let source = DeviceSource {
             path: path.display().to_string(),
@@ -337,7 +341,8 @@ impl DeviceOps {
                     tracing::warn!(%failure, "the new pool has no default for checksums and no schedule of verifications");
                 }
                 if let Err(error) = list.settle(path) {
-                    // The pool has the device, so the next start corrects the list.
+                    // This is no failure of the command. The device is in the pool, and the next start corrects the device list
+                    // from the pool's configuration.
                     tracing::warn!(device = name, failure = %unwritten(&error), "the device list was not updated; the next start updates it");
                 }
                 Ok(())
@@ -357,7 +362,8 @@ impl DeviceOps {
                     PoolError::Foreign { .. } if encryption == Encryption::Encrypted => {
                         failure.advise("a new dm-crypt mapping reads as random data, so it needs --force too")
                     }
-                    // This can also happen with a new file, if another server still has the old, deleted file open.
+                    // Even a file that was just created with `--size` can be too small. That happens if another server still has
+                    // an older, deleted file open at the same path.
                     PoolError::DeviceTooSmall { .. } => failure.advise(
                         "name a larger disk; for a file, delete it if it still exists, and give --size to create a larger one",
                     ),
@@ -568,7 +574,7 @@ impl DeviceOps {
     ) -> Result<Device, Failure> {
         let path = path.map(kept_form).transpose()?;
         self.check_overwrite(name, force)?;
-        // No lock is held here, so a disk that hangs delays no other command.
+        // Wait for the device's outstanding I/O before taking any lock, so that a disk that hangs delays no other command.
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         self.threads
             .run(move || async move {
@@ -580,7 +586,8 @@ impl DeviceOps {
         self.bring_online(name, path, secret_file)
     }
 
-    /// As [`DeviceOps::device_online`], without an operator.
+    /// Reopens a device, updates the tiebreaker, and returns the device's description. The daemon calls this when it brings a
+    /// device back automatically. [`DeviceOps::device_online`] calls it after its own checks.
     pub(super) fn bring_online(
         &self,
         name: &str,
@@ -605,7 +612,7 @@ impl DeviceOps {
         let mut list = self.lock_list();
         let info = lookup::device_info(&self.pool, &self.threads, name)?;
         let before = PathBuf::from(&info.path);
-        // A new path refers to the server that already has the device.
+        // If the device is the local disk of a server, a new path is taken to be on that same server.
         let path = match (path, lent(&before)) {
             (Some(path), Some(old)) => Some(self.place_on(Some(&old.computer), path)?),
             (path, _) => path,
@@ -635,7 +642,8 @@ impl DeviceOps {
             .run(move || async move { devices::release(&pool, &owned).await })?
             .map_err(|error| explain(&error))?;
         let as_before = list.get(&before).cloned().unwrap_or_default();
-        // Look up `direct` by the device's UUID. The entry at the old path may belong to another disk that has this path now.
+        // Look up the setting `direct` (bypass the page cache) by the device's UUID. The list entry at the device's old path may
+        // belong to another disk that has this path now.
         let known_direct = list
             .known()
             .and_then(|known| Some(known.get(info.uuid)?.direct));
@@ -659,8 +667,8 @@ impl DeviceOps {
             self.encryption.admit_path(&path)?;
         }
         let known = list.get(&path).cloned();
-        // Do not write the list if its entry is unchanged. A disk can then return to its old path even if the state directory
-        // cannot be written.
+        // Write the device list only if the device's entry has changed. A disk can then come back online at its old path even if
+        // the state directory, which has the list, cannot be written.
         let settled = Entry {
             unsettled: false,
             ..entry.clone()
@@ -750,7 +758,8 @@ fn identity_at(path: &Path) -> Option<[u64; 3]> {
     Some(identity([metadata.dev(), metadata.ino(), metadata.rdev()]))
 }
 
-/// A block device is known by its number, whatever its node. A file is known by its file system and its inode.
+/// Reduces the result of `stat` to an identity that does not depend on the path. For a block device that is its device number,
+/// whichever node in `/dev` leads to it. For a file it is the file system and the inode.
 fn identity([file_system, inode, block_device]: [u64; 3]) -> [u64; 3] {
     match block_device {
         0 => [file_system, inode, 0],
@@ -764,9 +773,9 @@ fn in_use_at<'a>(devices: &'a [DeviceInfo], path: &Path) -> Option<&'a DeviceInf
     in_use.find(|it| Path::new(&it.path) == path)
 }
 
-/// Refuses a device that is already in the pool, perhaps under another path. The path of a missing or failed device is allowed,
-/// because another disk may be there now; the disk's label shows which it is. The path of an interrupted `device add` is allowed
-/// too.
+/// Refuses to add the device at `path` if it is already in the pool, perhaps under another path. The path of a missing or failed
+/// device is allowed, because another disk may be there now. The pool later reads the disk's label to find out which disk it is.
+/// The path of an interrupted `device add` is allowed too.
 fn refuse_twice(list: &DeviceList, devices: &[DeviceInfo], path: &Path) -> Result<(), Failure> {
     let is_vacant = |entry: &Entry| {
         let is_known = devices.iter().any(|it| Path::new(&it.path) == entry.path);
@@ -784,8 +793,8 @@ fn refuse_twice(list: &DeviceList, devices: &[DeviceInfo], path: &Path) -> Resul
     }
 }
 
-/// Whether `document` may be discarded together with the pool. No command deletes such a document, so it must not prevent the
-/// removal of the last device.
+/// Whether `document` may be discarded when the pool's last device is removed, which ends the pool. No command deletes a document
+/// of these kinds, so it must not prevent that removal.
 fn ends_with_pool(document: &DocumentRecord) -> bool {
     let kinds = [
         cluster::target_ports::KIND.kind,

@@ -31,9 +31,10 @@ use crate::lookup;
 use crate::operations::context::Context;
 use crate::threads::Threads;
 
-/// How often the counters are read.
+/// How often the devices' counters of checksum errors are read.
 const LOOK: Duration = Duration::from_secs(5);
-/// The least time between two commits of the counts, and between two attempts to evacuate.
+/// The least time between two commits of the error counts to the pool. It is also the least time from a failed attempt to
+/// evacuate a device to the next attempt.
 const REST: Duration = Duration::from_secs(30);
 
 api::handles! { Operations (self, operator, sink):
@@ -48,7 +49,7 @@ struct State {
     /// The UUID of the pool that the other fields describe.
     pool: Option<Uuid>,
     log: DeviceLog,
-    /// The records as they are stored in the pool's document.
+    /// The error counts of the devices, as they were last stored in the pool's document.
     stored: Records,
     /// Why a device that keeps damaging data is not evacuated.
     held: BTreeMap<Uuid, String>,
@@ -79,9 +80,10 @@ pub(crate) struct DiskHealthOps {
     inquiries: Inquiries,
     /// This lock is never held while waiting for the pool.
     state: Mutex<State>,
-    /// Keeps the samples of the counters in order.
+    /// Held while the error counters are read and added to the totals, so that an older reading is never applied after a newer
+    /// one.
     counting: Mutex<()>,
-    /// Keeps the commits of the document in order.
+    /// Held while the error counts are committed to the pool, so that older counts never overwrite newer ones.
     storing: Mutex<()>,
 }
 
@@ -113,7 +115,7 @@ impl DiskHealthOps {
             })
     }
 
-    /// Stores the last counts, after the timer has stopped.
+    /// Stores the latest error counts in the pool at shutdown. The caller must have stopped the timer.
     pub(super) fn stop(&self) {
         self.timer.wait_for(Task::DiskHealth);
         if let Err(failure) = self.count().and_then(|()| self.store()) {
@@ -207,7 +209,7 @@ impl DiskHealthOps {
         *state.log.records() == state.stored
     }
 
-    /// Commits the records, if they have changed.
+    /// Commits the error counts of the devices to the pool, if they have changed.
     fn store(&self) -> Result<(), Failure> {
         let _storing = lock(&self.storing);
         if self.is_stored() {
@@ -220,7 +222,7 @@ impl DiskHealthOps {
         };
         let (pool, content) = (Arc::clone(&self.pool), records.clone());
         let committed = self.threads.run(move || async move {
-            // The pool may have been exported since the last count.
+            // Store the counts only in the pool that they belong to. That pool may have been exported since they were read.
             match pool.uuid().await == uuid {
                 true => {
                     pool.documents_of(DOCUMENT)
@@ -274,12 +276,12 @@ impl DiskHealthOps {
     fn watch(&self, rounds: &mut Rounds) -> Result<(), Failure> {
         self.count()?;
         let infos = {
-            // Hold this lock from listing the devices until `retain`. Otherwise the first errors of a device that was added in
-            // between could be dropped.
+            // Hold this lock from listing the devices until `retain` has dropped the counts of unlisted devices. Otherwise
+            // `count` could record errors for a device that was added in between, and `retain` would drop them.
             let _counting = lock(&self.counting);
             let infos = self.infos()?;
             let mut state = lock(&self.state);
-            // An exported pool lists no devices.
+            // Keep all counts if the list is empty. That means that the pool was exported, not that its devices were removed.
             if !infos.is_empty() {
                 state
                     .log
@@ -366,7 +368,7 @@ impl DiskHealthOps {
                 } else if repair.suspended_at_s.is_some() {
                     "repair is suspended".to_owned()
                 } else if !repair.volumes.is_empty() {
-                    // A volume has one job at a time.
+                    // A volume can have only one job at a time, so an evacuation would delay the repair of lost copies.
                     "lost copies are rebuilt first".to_owned()
                 } else if let Err(failure) = self.begin_evacuation(info) {
                     rounds.refused_at = Some(Instant::now());

@@ -41,15 +41,16 @@ impl Handler for Operations {
         let own = self
             .threads
             .on_control(move || async move { pool.uuid().await })?;
-        // A tenant is shown its own UUID in place of the pool's, so compare with that.
+        // Tenants never see the pool's UUID. They are shown the tenant's UUID in its place, so a tenant's request is compared
+        // with that UUID.
         let uuid = match (own, request.tenant()) {
             (None, _) => None,
             (Some(own), None) => Some(own.to_string()),
             (Some(_), Some(tenant)) => Some(self.tenants.uuid(tenant)?),
         };
         wanted.check(uuid.as_deref())?;
-        // Release the shared pool lock for these requests. The first four need the lock exclusively. The other two only wait, and
-        // must not block an export.
+        // The shared pool lock keeps the checked pool from being exported while the request runs. Release it for the requests
+        // below. The first four take the lock exclusively. The last two only wait, and must not block an export.
         let lets_go = matches!(
             request.innermost(),
             Request::PoolImport(_)
@@ -82,8 +83,8 @@ impl Operations {
         command(&commands)
     }
 
-    /// Refuses a request without a token if the pool has tenants. A standby does not know about tenants, so it forwards such
-    /// requests from local programs, and the active server must check them.
+    /// Refuses a request without a token if the pool has tenants. A standby does not know whether the pool has tenants, so it
+    /// forwards such requests from programs on its own server. The active server therefore has to check them here.
     fn check_anonymous(&self, operator: &Operator) -> Result<(), Failure> {
         let is_anonymous = matches!(operator, Operator::Token { token, .. } if token == "none");
         match is_anonymous

@@ -92,7 +92,7 @@ impl EncryptionOps {
             .run(move || async move {
                 pool.set_needed(Feature::RequiredEncryption, required)
                     .await?;
-                // An older server may have joined since the check.
+                // Check again, because a server with an older version may have joined the pool since `check_can_require`.
                 if required
                     && let Err(error) =
                         pool.require(Feature::RequiredEncryption, "required encryption")
@@ -148,8 +148,9 @@ impl EncryptionOps {
     /// Refuses a LUKS container as a new device, and says whether `place` is encrypted.
     pub(super) fn examine_new(&self, place: &Path, force: bool) -> Result<Encryption, Failure> {
         let facts = match cluster::local_disks::files::facts(&self.links, place, Smart::Skip) {
-            // An older server refuses this request, which is tolerated. Any other error stops `--force`, which could otherwise
-            // erase a LUKS container.
+            // A server with an older version refuses the request for disk facts, and that refusal is ignored. After any other
+            // error it is unknown whether the disk is a LUKS container. Fail then if `force` is set, because the command could
+            // erase such a container.
             Err(failure) if force && failure.kind != FailureKind::Refused => return Err(failure),
             facts => facts.unwrap_or_default(),
         };
@@ -213,7 +214,8 @@ impl EncryptionOps {
         ))))
     }
 
-    /// Returns the missing `devices` that wait to be unlocked. The pool does not rebuild their copies elsewhere.
+    /// Returns those missing `devices` that are encrypted and not unlocked yet, and records them as locked. While a device is
+    /// recorded as locked, automatic repair does not rebuild its copies on other devices.
     pub(super) fn find_locked<'a>(
         &self,
         devices: impl IntoIterator<Item = &'a DeviceInfo>,
@@ -238,8 +240,8 @@ impl EncryptionOps {
         found
     }
 
-    /// Forgets all locked devices except `devices`. The caller must first try to bring the others online, so that the pool does
-    /// not start to rebuild their copies.
+    /// Stops treating devices as locked, except `devices`. The caller must first try to bring the unlocked devices online.
+    /// Otherwise the pool would see them as missing, and start to rebuild their copies elsewhere.
     pub(super) fn keep_locked(&self, devices: &BTreeSet<Uuid>) {
         self.change_locked(|locked| locked.retain(|uuid, _| devices.contains(uuid)));
     }
@@ -251,7 +253,8 @@ impl EncryptionOps {
         result
     }
 
-    /// Marks a missing device that is locked.
+    /// Returns the description `device`, with the flag `locked` and the reason set if the device is missing because it is not
+    /// unlocked yet.
     pub(super) fn describe(&self, uuid: Uuid, device: Device) -> Device {
         match lock(&self.locked).get(&uuid) {
             Some(reason) if device.state == DeviceStatus::Missing => Device {

@@ -41,7 +41,7 @@ impl FenceDomains for Domains {
     }
 }
 
-/// The parts that change devices, volumes and keys.
+/// Implements `cluster`'s trait [`Storage`] with the daemon's operations on devices, volumes and keys.
 pub(super) struct PoolStorage {
     pub(super) pool: Arc<Pool<Disk>>,
     pub(super) encryption: Arc<EncryptionOps>,

@@ -122,7 +122,7 @@ api::handles! { Operations (self, operator, sink):
     Health {} => self.health_while_opening()?.map_or_else(|| self.health.health(), Ok),
 }
 
-/// Health, and the figures for monitoring and the web UI.
+/// Answers the requests for health, and for the figures that monitoring systems and the web UI show.
 pub(crate) struct HealthOps {
     pool: Arc<Pool<Disk>>,
     threads: Threads,
@@ -194,8 +194,8 @@ impl HealthOps {
         self.watch.crash.get_or_init(|| (Timestamp::now(), crash));
     }
 
-    /// Records that the portals are closed, because the record of target ports could not be read at startup. They stay closed
-    /// until a restart, even if that record is discarded.
+    /// Records a health problem: this server's own iSCSI portals are closed, because the pool's record of target ports could not
+    /// be read at startup. The portals stay closed until the daemon restarts, even if an operator discards that record.
     pub(crate) fn without_portals(&self) {
         let what = "this server's own iSCSI portals are closed, because their target ports could not be read at the start";
         let finding = Finding::new(
@@ -278,7 +278,8 @@ impl HealthOps {
             }
             Inspected::Stopped => return Err(Failure::refused("the daemon is stopping")),
         };
-        // Check the state directory outside the inspection, because a hung state directory can be the reason why that hangs.
+        // Check the state directory here and not as a part of the inspection. A hung state directory can make the inspection
+        // hang, and must still be reported.
         findings.extend(state_directory::findings(
             (&self.state, self.servers.name()),
             !facts.devices.is_empty(),
@@ -375,7 +376,7 @@ impl HealthOps {
         let finding = Finding::new("disk-stops-pool", "", Level::Warning, what).advise(
             "give the pool two servers and a witness ('ringfence server invite'), or add a disk to the server that has the votes",
         );
-        // A tiebreaker may be about to be added.
+        // Report this only after 30 s, because the daemon may be about to add a tiebreaker, which solves the problem.
         Ok((!vital.is_empty()).then(|| finding.after(Duration::from_secs(30))))
     }
 
@@ -394,7 +395,8 @@ impl HealthOps {
         })
     }
 
-    /// The facts about all volumes and devices, and the health.
+    /// Returns the facts about all volumes and devices, and the current health. Unlike an inspection, it includes the volumes
+    /// that have no problem.
     pub(super) fn look(&self) -> Result<(Facts, Health), Failure> {
         self.volumes.measure_allocation(None);
         let facts = Facts {
@@ -455,7 +457,8 @@ impl HealthOps {
             without_http: self.watch.without_http.get().cloned(),
             https_problems: self.servers.https_problems(),
             event_ahead: self.watch.last_event.filter(|event| *event > now),
-            // Both clocks are read at the same moment. The fields above may have waited for the pool.
+            // Detect a change of the wall clock by comparing it with the time since boot. Read the wall clock again instead of
+            // using `now`, because computing the fields above may have waited for the pool.
             clock_set: lock(&self.watch.clock).note(Timestamp::now(), since_boot()),
         };
         Ok(facts)

@@ -1,4 +1,6 @@
-//! Requests with an idempotency key. [`receipts`] has the rules; this file stores the receipts and looks at the volumes.
+//! Runs requests that have an idempotency key, so that a retry gets the first answer and does not repeat the change. The pool
+//! stores a *receipt* for each key, with the request's result once it has finished. The crate [`receipts`] has the rules. This
+//! file stores the receipts, and examines the volumes to find out how far an interrupted request got.
 
 use std::sync::Arc;
 
@@ -24,7 +26,8 @@ use crate::lookup;
 
 const KIND: DocumentKind<Ledger> = DocumentKind::new(receipts::KIND);
 
-/// The receipts in the pool's documents. A revoke may have one, so they are read and written on the control reactor.
+/// Reads and writes the receipts of idempotency keys, which are stored in documents of the pool. This runs on the control
+/// reactor, because a request that revokes access may have a key, and must not wait for background work.
 pub(crate) struct Receipts {
     control: Handle,
     pool: Arc<Pool<Disk>>,
@@ -45,8 +48,9 @@ impl Receipts {
         }
     }
 
-    /// Takes the lock of a request's topic, which waits for other requests on that topic. Then marks the topic's unfinished
-    /// receipts, except `own`, as superseded. A late retry of such a request can then not undo this one.
+    /// Waits for other requests on the same *topic*, which are those that change the same thing, and returns the topic's lock.
+    /// Before it returns, it marks the receipts of unfinished requests on that topic as superseded, except the receipt `own`. A
+    /// late retry of such a request then cannot undo the current request.
     fn take_topic(
         &self,
         conflicts: Conflicts,
@@ -65,8 +69,8 @@ impl Receipts {
         Ok(turn)
     }
 
-    /// Returns the receipt documents that match `wanted`. If an earlier commit failed, this first resolves its outcome, so that
-    /// the caller sees the state that is really stored.
+    /// Returns the receipt documents that match `wanted`. A commit that failed earlier may still have reached the devices. This
+    /// function first finds out whether it did, so that the caller sees the state that is really stored.
     fn find(
         &self,
         wanted: impl Fn(&DocumentRecord) -> bool + Send + 'static,
@@ -119,7 +123,8 @@ api::handles! { Operations (self, operator, sink):
 }
 
 impl Operations {
-    /// See [`Receipts::take_topic`]. `None` for a request that has no topic.
+    /// Locks the request's topic against other requests that change the same thing, with [`Receipts::take_topic`]. Returns `None`
+    /// for a request that has no topic.
     pub(super) fn take_topic(
         &self,
         request: &Request,
@@ -143,7 +148,8 @@ impl Operations {
     ) -> Result<Answer, Failure> {
         let (mut request, identity) =
             Identity::of(call.operator, &key, &request).map(|identity| (*request, identity))?;
-        // Refuse a retry while the first request runs. Waiting retries would use up the threads of the API.
+        // Refuse a retry while the first request with this key is still running. If retries waited instead, they could use up the
+        // threads of the API.
         let running = || {
             Failure::refused("the first request with this idempotency key is still running")
                 .with_code(Code::TryAgain)
@@ -167,7 +173,8 @@ impl Operations {
             Some(Found::Unfinished(_)) | None => {}
         }
         let _turn = self.take_topic(&request, Some(&identity))?;
-        // Look again, because another request on this topic may have changed the receipt while this one waited for the lock.
+        // Look the receipt up again. While this request waited for the topic's lock, another request that changes the same thing
+        // may have marked the receipt as superseded.
         let earlier = match look_up()? {
             Some(Found::Answer(answer)) => return Ok(*answer),
             Some(Found::Unfinished(before)) => Some(before),
@@ -225,7 +232,8 @@ impl Operations {
             Ok(())
         });
         if let Err(failure) = stored {
-            // The receipt stays unfinished, as after a crash.
+            // Only log this. The key's receipt stays without a result, so a retry treats the request as interrupted, as it would
+            // after a crash.
             tracing::warn!(%failure, "the answer to a request with an idempotency key was not stored");
         }
         result

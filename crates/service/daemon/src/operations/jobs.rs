@@ -34,7 +34,8 @@ const FIRST_LOOK: Duration = Duration::from_millis(10);
 const LOOK: Duration = Duration::from_millis(100);
 /// How often a waiting client gets a progress report.
 const TELL: Duration = Duration::from_millis(500);
-/// How long to wait for the result of a job that has left the list. The end of a job is committed before its event is logged.
+/// How long a waiting client waits for the result of a job that is no longer in the job list. The result can come later, because
+/// the end of a job is first committed, and then logged as an event.
 const TOLD: Duration = Duration::from_secs(2);
 
 api::handles! { Operations (self, operator, sink):
@@ -119,7 +120,7 @@ impl JobOps {
         jobs.collect()
     }
 
-    /// The jobs that are not the `job` of one of `volumes`.
+    /// Returns the running jobs that the descriptions in `volumes` do not already show in their field `job`.
     pub(super) fn jobs_beside(&self, volumes: &[Volume]) -> Vec<Job> {
         let shown = volumes.iter().filter_map(|it| Some(&it.job.as_ref()?.id));
         let shown: BTreeSet<&String> = shown.collect();
@@ -135,8 +136,9 @@ impl JobOps {
             return Ok(job);
         }
         self.job_of(volume, choice, false).or_else(|_| {
-            // The keeper removes a job from the volume's record and notes its result without yielding. Running an empty task on
-            // its thread waits until it has done both.
+            // No job was found, but its result may not be recorded yet. The keeper removes a job from the volume's record and
+            // records the job's result without yielding in between. So run an empty task on the keeper's thread: when that
+            // returns, both steps are done.
             self.threads.run(|| async {})?;
             self.job_of(volume, choice, false)
         })
@@ -183,7 +185,8 @@ impl JobOps {
         drop(self.threads.background.spawn(move || async move {
             drop(report.send(jobs::control_of(&pool, &name, Some(id), control).await));
         }));
-        // Cancelling can take long, because it verifies the data that the job has copied. It continues if the client leaves.
+        // Cancelling can take long, because the pool first verifies the data that the job has copied. Report the progress of that
+        // verification to the client. The cancellation continues if the client disconnects.
         let verification = || {
             jobs::verification_of(&self.pool, &found)
                 .filter(|it| control == JobControl::Cancel && it.id() != id)
@@ -224,7 +227,8 @@ impl JobOps {
         Ok(JobLimit { limit })
     }
 
-    /// Waits for `names`. The client may leave at any time, and the jobs continue.
+    /// Waits until each job in `names` has ended or stalled, and returns the results. The client gets progress reports meanwhile.
+    /// If it disconnects, the jobs continue.
     pub(super) fn job_wait(
         &self,
         names: &[JobName],
@@ -309,7 +313,7 @@ impl JobOps {
         let id: Option<Uuid> = name.id.parse().ok();
         let volume = last.map_or(&name.volume, |last| &last.volume);
         if let Some(mut ended) = id.and_then(|id| self.endings.of(id)) {
-            // The endings do not keep the name of a deleted volume.
+            // `self.endings` does not keep the name of a volume that was deleted, so use the name that this request knows.
             if ended.volume.is_empty() {
                 ended.volume.clone_from(volume);
             }
@@ -340,7 +344,8 @@ impl JobOps {
                     JobOutcome::Stalled,
                     Some(format!("the volume is not served: {fault}")),
                 ),
-                // A resync leaves the list only when nothing is left to copy.
+                // A resync has the UUID of its volume as its ID. If the volume has no fault, the resync can have left the job
+                // list only because nothing is left to copy.
                 None if is_resync => end(JobOutcome::Done, None),
                 None => None,
             };
@@ -349,7 +354,8 @@ impl JobOps {
             return None;
         }
         let exists = |name: &str| volumes.iter().any(|other| other.record().name == name);
-        // A store is deleted as soon as its volume no longer needs it. Then nothing of it is left to move.
+        // The job may have been moving a store or a slab. The pool deletes those as soon as no volume needs them. Nothing is left
+        // to move then, so the job counts as done.
         let store_owner = StoreKind::in_name(volume).map(|(owner, _)| owner);
         let is_store = store_owner.is_some_and(exists) || StoreKind::slab_in_name(volume).is_some();
         if is_store && !exists(volume) {
@@ -385,7 +391,7 @@ impl JobOps {
     }
 }
 
-/// Compares only the IDs, because the volume may have been renamed.
+/// Whether `job` is the job that `name` refers to. Only the IDs are compared, because the job's volume may have been renamed.
 fn is(job: &Job, name: &JobName) -> bool {
     job.id == name.id
 }

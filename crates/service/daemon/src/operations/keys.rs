@@ -90,7 +90,7 @@ pub(super) fn replicas(replicas: Vec<KeysReplicaStatus>) -> Vec<KeysReplica> {
         .collect()
 }
 
-/// If `state` is marked as "reservation information lost", returns what will clear that mark.
+/// If the keys are in the SCSI state "persistent reservation information lost", returns the condition that ends this state.
 pub(super) fn lost_until(state: &State) -> Option<LostUntil> {
     let lost = state.lost.as_ref()?;
     Some(match lost.until() {
@@ -136,7 +136,8 @@ fn key_of(state: &State, nexus: &Nexus) -> Key {
         .map_or(Key(0), |registrant| registrant.key)
 }
 
-/// Every registrant holds an all-registrants reservation (SPC-4 5.13.7).
+/// Whether the registrant `nexus` holds the reservation. A reservation of an all-registrants type names no holder, and every
+/// registrant holds it (SPC-4 5.13.7).
 fn holds(state: &State, nexus: &Nexus) -> bool {
     state.reservation.as_ref().is_some_and(|reservation| {
         reservation

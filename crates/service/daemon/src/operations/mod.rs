@@ -79,9 +79,9 @@ use crate::locks::ChangeLocks;
 use crate::serving::Serving;
 use crate::threads::Threads;
 
-/// Passes each request to its part.
+/// Handles the requests of operators. It passes each request to the part for its subject, such as `volumes` or `devices`.
 pub struct Operations {
-    /// `serve --wait-for-sites`.
+    /// The option `serve --wait-for-sites`: guests get no access to replicated volumes until the other site has answered.
     waits_for_sites: bool,
     pub(super) pool: Arc<Pool<Disk>>,
     threads: Threads,
@@ -122,7 +122,8 @@ pub struct Operations {
     is_open: std::sync::OnceLock<()>,
 }
 
-/// Ignores poisoning: each value behind these locks is written in one piece.
+/// Locks `mutex`, and ignores poisoning. That is safe, because each value behind these locks is written in one step, so a panic
+/// cannot leave it half changed.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -18,11 +18,12 @@ use super::Operations;
 
 /// How long `health` waits for the volumes to open before it reports that they are still being opened.
 const HEALTH_PATIENCE: Duration = Duration::from_secs(3);
-/// How long a command from the network waits. Programs that poll would otherwise use up the connections that a fence needs.
+/// How long a command from the network waits for the volumes to open before it is refused. Without a limit, programs that poll
+/// would use up the connections that a fence request needs.
 const NETWORK_PATIENCE: Duration = Duration::from_secs(10);
 
 impl Operations {
-    /// Waits until all volumes are open or have a fault, and their logical units know it.
+    /// Waits until each volume is open or has a fault, and until its logical unit has been updated accordingly.
     pub(crate) fn wait_until_open(&self) -> Result<(), Failure> {
         let (pool, target) = (Arc::clone(&self.pool), Arc::clone(&self.target));
         self.threads.on_control(move || async move {
@@ -93,7 +94,8 @@ impl Operations {
         }
     }
 
-    /// The health of a pool whose volumes take long to open. `None` once they are open.
+    /// Waits up to [`HEALTH_PATIENCE`] for the volumes to open. Returns `None` if they are all open by then, and otherwise a
+    /// health report that says how many are open.
     pub(super) fn health_while_opening(&self) -> Result<Option<Health>, Failure> {
         let since = Timestamp::now();
         if self.is_open.get().is_some() || self.opens_within(HEALTH_PATIENCE)? {

@@ -193,7 +193,7 @@ impl PoolOps {
             dirty_limit_bytes: Some(region_logs::limit_bytes(&self.pool)),
             dirty_unlimited: region_logs::is_unlimited(&self.pool),
             space: self.space.look()?,
-            // `health` reports a record that cannot be read.
+            // If the pool's record of backups cannot be read, show no backups. The health check reports that problem.
             backups: self.backups().unwrap_or_default(),
         })
     }
@@ -295,8 +295,9 @@ impl PoolOps {
         Ok(pool)
     }
 
-    /// Activates the pool addresses of an imported pool. If the pool has another target name, the daemon restarts instead, and
-    /// activates the name and the addresses together. An initiator would give up if it reached the address without its target.
+    /// Activates the pool addresses of an imported pool. If the pool has a different target name than the daemon serves, the
+    /// daemon restarts instead, and then activates that name and the addresses together. An initiator would stop reconnecting if
+    /// it reached the address and did not find its target there.
     fn take_name_and_addresses(&self) -> Result<(), Failure> {
         let pool = Arc::clone(&self.pool);
         let name = self
@@ -412,7 +413,8 @@ impl PoolOps {
                 Ok(()) => pool.export().await,
                 Err(error) => Err(error),
             };
-            // Restart the keeper in any case: for this pool if the export failed, or else for the next pool.
+            // `close` has stopped the keeper, so restart it in any case. If the export failed, this pool needs the keeper.
+            // Otherwise the next pool that is created or imported needs it.
             pool.resume();
             exported
         })?;
@@ -421,7 +423,8 @@ impl PoolOps {
         }
         self.servers.let_addresses_go();
         for volume in held {
-            // Drop the state of the logical unit. Different guests may be fenced when the pool is imported again.
+            // The volume has left the pool, so this drops what the target remembers about its logical unit. That state must not
+            // be reused, because different guests may be fenced by the time the pool is imported again.
             volume.bring_in_line()?;
         }
         self.tenants.follow()?;

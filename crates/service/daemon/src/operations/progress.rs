@@ -21,7 +21,8 @@ const TELL: Duration = Duration::from_millis(500);
 /// could use up all connections of the HTTP server.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// A future that is ready when the request no longer waits for its job.
+/// A future that completes when the request stops waiting for its job. Either the client has disconnected, or it is told to send
+/// the request again because the job is paused or queued.
 pub(super) type ClientGone = futures_lite::future::BoxedLocal<()>;
 
 /// Waits for a result on `result`, and sends progress reports labelled `name` and `job` to the client. Returns `None` if the work
@@ -64,7 +65,9 @@ pub(super) fn wait_for_job<T>(
     })
 }
 
-/// Runs `work` on a reactor, and [waits](wait_for_job) for it. `repeats` says that the client knows [`Code::JobWaits`].
+/// Runs `work` on `reactor`, and [waits](wait_for_job) for it while the client gets the progress of `job`. Set `repeats` if the
+/// client sends its request again after the error [`Code::JobWaits`]. The request then fails with that error instead of waiting
+/// long for a paused or queued job.
 pub(super) fn run_for_job<F>(
     reactor: &reactor::Handle,
     work: impl FnOnce(ClientGone) -> F + Send + 'static,

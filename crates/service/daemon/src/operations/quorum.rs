@@ -1,4 +1,5 @@
-//! This daemon as a quorum server. It stores the vote registers of other pools' fence domains as documents in its own pool.
+//! Lets this daemon act as a quorum server for the fence domains of other pools. For each such domain it stores a *register*,
+//! which records the votes that it has given. The registers are documents in this daemon's own pool.
 
 use std::sync::{Arc, Mutex};
 
@@ -41,7 +42,8 @@ impl QuorumOps {
         })
     }
 
-    /// Applies a request to the register `name`. Any change is durable before this returns.
+    /// Applies a request to the register `name`, which records the votes given to one fence domain. Any change is durable before
+    /// this returns.
     pub(super) fn quorum(
         &self,
         name: &str,

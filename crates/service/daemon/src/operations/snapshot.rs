@@ -66,13 +66,15 @@ api::handles! { Operations (self, operator, sink):
     },
     SnapshotRollback { name, volumes, domain, no_undo, accept_damage, dry_run } => {
         let volumes = self.snapshots.chosen(volumes, domain)?;
-        // Check the protection here. The pool itself allows a rollback of a protected replica, because replication needs that.
+        // Refuse here to roll back a volume that is protected against deletion and rollback. The pool does not check that for a
+        // replica, because replication has to roll back protected replicas.
         for volume in &volumes {
             lookup::check_unprotected(&*lookup::volume(&self.pool, volume)?)?;
         }
         for volume in &volumes {
-            // Check for damage if there is no undo snapshot. A dry run also checks a volume without checksums, because there a
-            // damaged block stalls the rollback even with an undo snapshot.
+            // Without an undo snapshot, first check the snapshot for damaged blocks, because the rollback cannot be reversed. A
+            // dry run also checks a volume without checksums, because on such a volume a damaged block stalls the rollback even
+            // with an undo snapshot.
             if no_undo || dry_run && lookup::volume(&self.pool, volume)?.record().checksums.is_none() {
                 self.snapshots.check_damage(volume, &name, accept_damage || !no_undo)?;
             }
@@ -132,7 +134,8 @@ impl SnapshotOps {
         })
     }
 
-    /// The names of the volumes that a request is for, each once.
+    /// Returns the names of the volumes that a request refers to: `volumes`, or else the volumes of the fence domain `domain`.
+    /// Duplicates are removed, and a mailbox is refused.
     pub(super) fn chosen(
         &self,
         mut volumes: Vec<String>,
@@ -164,7 +167,8 @@ impl SnapshotOps {
         Ok(volumes)
     }
 
-    /// As [`Self::chosen`], but a fence domain stands for those of its volumes that have `snapshot`.
+    /// Like [`Self::chosen`], but returns only those volumes of a fence domain that have a snapshot named `snapshot`. If none
+    /// has, it returns all of them.
     fn chosen_with(
         &self,
         snapshot: &str,
@@ -275,7 +279,8 @@ impl SnapshotOps {
             .change_volumes(volumes.iter().map(String::as_str))?;
         for volume in volumes {
             let found = snapshots::get(&self.pool, volume, name);
-            // The next incremental backup finds the file of its base by the snapshot's name, so the name must not change.
+            // `last_sent` means that the next incremental backup builds on this snapshot. That backup finds the snapshot's image
+            // file by the snapshot's name, so the name must not change.
             if found.is_ok_and(|(_, it)| it.last_sent) {
                 let release = advice::command!("snapshot release {}@{}", volume, name);
                 return Err(Failure::wrong_state(format!(
@@ -424,8 +429,8 @@ impl SnapshotOps {
         Ok(closed)
     }
 
-    /// Fails if an initiator with access to the volume is logged in. Its guest may have newer data in its cache, and would
-    /// corrupt the older data by writing it back.
+    /// Fails if an initiator with access to the volume is logged in. The caller is about to replace the volume's data. A guest
+    /// may still have the present data in its cache, and would corrupt the replaced data by writing that cache back.
     fn check_nobody_logged_in(&self, volume: &Volume<Disk>, what: &str) -> Result<(), Failure> {
         check_not_replica(volume, "run the command")?;
         let sessions = self.service.sessions();
@@ -516,8 +521,8 @@ impl SnapshotOps {
         )
     }
 
-    /// Describes snapshots, including the space that they use. That reads the whole table of each volume, so callers should
-    /// paginate the list first.
+    /// Describes snapshots, including the space that they use. Computing that space visits the entries for all snapshot data of
+    /// each volume, so callers should cut the list down to one page first.
     fn describe_listed(&self, listed: Vec<Listed>) -> Result<Vec<Snapshot>, Failure> {
         let volumes: BTreeMap<_, _> = listed
             .iter()
@@ -528,7 +533,8 @@ impl SnapshotOps {
         let (usages, clones) = self.threads.run(move || async move {
             let mut usages = BTreeMap::new();
             for (uuid, volume) in volumes {
-                // The snapshots of an unfilled clone cannot be read while its source cannot.
+                // A clone that is not filled yet reads part of its data from its source snapshot. While that source cannot be
+                // read, the clone's own snapshots cannot be read either.
                 let origin = pool.origin_status(&volume).filter(|it| it.source.is_some());
                 let usage = match origin.and_then(|it| it.trouble) {
                     Some(trouble) => Err(format!(
@@ -562,8 +568,8 @@ impl SnapshotOps {
             ..describe(&it.volume_name, &it.snapshot, &usages[&it.volume.uuid()])
         });
         let (mut all, mut damage) = (Vec::from_iter(all), BTreeMap::new());
-        // Released clients cannot parse a new state. So a damaged snapshot keeps the state `good`, and `reason` reports the
-        // damage.
+        // Clients of earlier releases could not parse a new snapshot state such as "damaged". So a damaged snapshot keeps the
+        // state `good`, and `reason` reports the damage.
         for (snapshot, it) in all.iter_mut().zip(listed.iter()) {
             let ranges = damage
                 .entry(it.volume.uuid())

@@ -41,7 +41,8 @@ pub(super) struct SpaceSettings {
 }
 
 impl SpaceSettings {
-    /// Reads the texts of a request or of a backup.
+    /// Parses the space settings of a request or a backup. `limit` is the overcommit limit, and `threshold` is the value of
+    /// `--warn-at`.
     pub(super) fn read(
         limit: Option<&str>,
         threshold: Option<&str>,
@@ -54,7 +55,7 @@ impl SpaceSettings {
         })
     }
 
-    /// The settings that a pool has.
+    /// Returns the pool's current settings, as they are shown in `space`.
     pub(super) fn of(space: &PoolSpace) -> Self {
         let overcommit = space.overcommit_percent;
         Self {
@@ -100,7 +101,8 @@ impl SpaceOps {
         })
     }
 
-    /// Starts the task that follows the space.
+    /// Starts the periodic task that checks the pool's free space. Also gives the target a callback that says whether a thin
+    /// group is short of space.
     pub(super) fn start(self: &Arc<Self>) -> std::io::Result<()> {
         let pool = Arc::downgrade(&self.pool);
         self.target.watch_shortages(move |group| {

@@ -1,4 +1,5 @@
-//! Builds the parts that each handle one subject, such as volumes or devices. A part can use only those built before it.
+//! Builds the parts of the operations. Each part, such as `VolumeOps` or `DeviceOps`, handles the commands of one subject. A part
+//! can use only the parts that are built before it.
 
 use std::sync::{Arc, Mutex};
 
@@ -23,8 +24,8 @@ use super::tenant::TenantOps;
 use super::verify::VerifyOps;
 use super::volume::VolumeOps;
 
-/// The parts that each handle one subject. Health, backup, status and the chores span the whole pool, and are built on top of
-/// them.
+/// The parts of the operations that each handle the commands of one subject, such as volumes or devices. The parts for health,
+/// backup, status and periodic work need many subjects, and are built afterwards from these.
 pub(super) struct Subjects {
     pub(super) checksums: Arc<ChecksumOps>,
     pub(super) verification: Arc<VerifyOps>,

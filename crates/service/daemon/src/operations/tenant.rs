@@ -34,7 +34,7 @@ api::handles! { Operations (self, operator, sink):
     AsTenant { tenant, request } => self.tenants.carry_out(self, &tenant, *request, operator, sink),
 }
 
-/// Fails unless the two named objects belong to the same tenant, or both to the provider.
+/// Fails unless the two named objects belong to the same tenant, or both belong to no tenant.
 pub(super) fn check_same_owner(one: &str, other: &str) -> Result<(), Failure> {
     match tenant::of(one) == tenant::of(other) {
         true => Ok(()),
@@ -44,7 +44,7 @@ pub(super) fn check_same_owner(one: &str, other: &str) -> Result<(), Failure> {
     }
 }
 
-/// Deletes tenants, and gives them volumes.
+/// The commands that delete a tenant, and that assign an existing volume to a tenant.
 pub(crate) struct TenantOps {
     pool: Arc<Pool<Disk>>,
     threads: Threads,
@@ -94,7 +94,8 @@ impl TenantOps {
             .and_then(|_pool| self.tenants.delete(name, operator))
     }
 
-    /// Refuses a volume that an initiator uses, or that a fence domain, replica group or schedule of the provider refers to.
+    /// Refuses to assign a volume to a tenant if an initiator uses it, or if a fence domain, a replica group or a snapshot
+    /// schedule refers to it.
     fn check_unattached(&self, name: &str) -> Result<(), Failure> {
         let in_use = |what: String, advice: String| {
             Err(Failure::refused(format!("volume {name} {what}"))
@@ -165,8 +166,9 @@ impl TenantOps {
         self.check_unattached(old)?;
         held.withdraw()?;
         drop(closed);
-        // Keep the old LUN from being reused during the current sessions. It becomes free when the tenant deletes the volume, and
-        // a guest whose access was revoked may still have a device for it.
+        // Keep the volume's old LUN from being reused while the current sessions without a tenant last. That LUN becomes free
+        // when the tenant deletes the volume. A guest whose access was revoked may still have a block device for the LUN, and
+        // would mistake a new volume there for the old one.
         let sessions = self
             .service
             .sessions()

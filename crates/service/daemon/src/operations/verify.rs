@@ -44,7 +44,8 @@ pub(super) struct Run {
     pub(super) volume: Arc<Volume<Disk>>,
     pub(super) job: Job,
     pub(super) options: VerifyOptions,
-    /// Whether the slabs, which hold a thin volume's data, are skipped.
+    /// Whether the verification of a thin volume skips the slabs that hold its data. That is used when the caller verifies each
+    /// slab separately.
     skips_slabs: bool,
     pub(super) result: Receiver<Result<jobs::Verified, PoolError>>,
 }
@@ -193,7 +194,8 @@ impl VerifyOps {
             }
             // Look the volume up again. This loop can take hours, and volumes may be renamed or deleted meanwhile.
             let now = || self.pool.volume_with(listed.uuid());
-            // A clone cannot be compared until it is filled, and is reported as not verified.
+            // A clone that is not filled yet is not skipped here. Its verification fails below, and it is listed in
+            // `not_verified`.
             let Some(volume) = now() else { continue };
             let name = volume.record().name.clone();
             // Skip the slabs of a thin volume. Volumes share them, so this loop verifies each slab separately.
@@ -214,8 +216,8 @@ impl VerifyOps {
         Ok(all)
     }
 
-    /// Returns a matching verification that no command waits for, such as one resumed after a restart. Otherwise starts a new
-    /// one.
+    /// Returns a running verification of `volume` with the same options that no command waits for, such as one that was resumed
+    /// after a restart. If there is none, starts a new verification.
     fn resume_or_begin(
         &self,
         volume: Arc<Volume<Disk>>,
@@ -286,7 +288,7 @@ impl VerifyOps {
         };
         let pool = Arc::clone(&self.pool);
         drop(self.threads.background.spawn(move || async move {
-            // The command may have gone.
+            // Sending fails if the command that started the verification no longer waits. That is harmless.
             let _ = report.send(verification.run(&pool).await);
         }));
         run
@@ -371,8 +373,8 @@ impl VerifyOps {
         }
         self.note_differences(&run.volume, &found);
         self.timer.wake(Task::Health);
-        // Log no event for an incomplete run without differences, because it would suggest that the skipped part is good too. The
-        // log has the job's failure instead.
+        // `gap` is set if a part of the volume was not compared. If such a run found no difference, log no `VolumeVerified`
+        // event, because it would suggest that the skipped part is good too. The event log has the job's failure instead.
         if gap.is_none() || found.mismatched_bytes > 0 {
             self.audit.log().record(Event::VolumeVerified {
                 volume: name.clone(),
@@ -381,8 +383,8 @@ impl VerifyOps {
                 by: run.operator(),
             });
         }
-        // An incomplete run is an error only if it found no difference. Otherwise return the result, which lists the differences
-        // and makes the command fail too.
+        // If a copy was lost during the verification, and no difference was found, return an error that says that the run is
+        // incomplete. Otherwise return the result. If that lists differences, they make the command fail too.
         match gap.filter(|_| has_lost_copy && found.is_clean()) {
             Some(gap) => Err(Failure::failed(format!(
                 "the verification of volume {name} is incomplete: {gap}"
@@ -401,14 +403,16 @@ fn is_comparable(record: &VolumeRecord) -> bool {
     (record.plexes.len() > 1 || record.checksums.is_some()) && !record.is_view()
 }
 
-/// Whether a copy is detached. With checksums, a verification then reads the other copies and reports nothing as skipped.
+/// Whether one of the volume's copies is detached. `skipped_bytes` does not show this for a volume with checksums, because a
+/// verification then checks the remaining copies against the checksums.
 fn lacks_copy(record: &VolumeRecord) -> bool {
     record.plexes.iter().any(|plex| !plex.is_attached())
 }
 
 /// When all data of a volume was last verified. A thin volume may have been verified as a whole, or slab by slab.
 pub(super) fn last_verified(pool: &Pool<Disk>, record: &VolumeRecord) -> Option<Timestamp> {
-    // Older versions have stored only the times of their schedules.
+    // Take the latest of three times. Older versions did not store `verified_ms`, but only the last runs of the pool's schedule
+    // and of the volume's own schedule.
     let last_ms = |it: &VolumeRecord| {
         let of_own_schedule = it.verify.as_ref().and_then(|verify| verify.last_ms);
         it.pool_verify

@@ -1,4 +1,4 @@
-//! Volumes.
+//! The commands that create, list, grow and delete volumes. The submodules have the other commands for volumes.
 
 mod allocation;
 pub(super) mod damage;
@@ -55,8 +55,9 @@ pub(super) enum Content {
     Transfer,
 }
 
-/// Moves the grants whose names are patterns from `grants` to `prefix_grants`, as the command `grant` would read them. This is
-/// for requests of clients. In a backup, the names in `grants` are literal.
+/// Moves the grants whose names are patterns, such as `iqn.x:*`, from `grants` to `prefix_grants`. The command `grant` interprets
+/// such names in the same way. Use this only for the requests of clients. In a backup, a name in `grants` matches only an
+/// initiator with exactly that name.
 pub(super) fn with_prefixes(mut wanted: VolumeCreate) -> VolumeCreate {
     let is_pattern = |(name, _): &(String, AccessRight)| Grantee::parse(name).is_pattern();
     let (patterns, names): (BTreeMap<_, _>, _) = std::mem::take(&mut wanted.grants)
@@ -370,7 +371,8 @@ impl VolumeOps {
             return failure;
         }
         request.allow_degraded = true;
-        // The request for a clone may leave its size open.
+        // The request for a clone may have no size, because the clone gets that of its snapshot. Use a minimal size for this
+        // test.
         request.size_bytes = request.size_bytes.max(4096);
         let pool = Arc::clone(&self.pool);
         match self.threads.run(move || async move { pool.volumes_fit(vec![request]).await.is_ok() }) {
@@ -554,7 +556,8 @@ impl VolumeOps {
 
     /// Reopens the volumes that have a fault, and serves those that work again. Call this after a device has returned.
     pub(super) fn serve_what_can_be(&self) -> Result<(), Failure> {
-        // Reopen the stores first. A write that has to wait for an unavailable store makes its volume lose its snapshots.
+        // Reopen the stores before the volumes. If a guest's write had to wait for a snapshot store that is still unavailable,
+        // the volume would lose its snapshots.
         let mut volumes = self.pool.volumes_and_stores();
         volumes.sort_by_key(|volume| !volume.is_store());
         for mut volume in volumes {
@@ -566,7 +569,8 @@ impl VolumeOps {
                     .run(move || async move { pool.volume_reopen(&name).await })?;
                 volume = opened.map_err(|error| explain(&error))?;
             }
-            // Check every volume, because the pool may have reopened some by itself.
+            // Check every volume, and not only those that were reopened above. The pool may have reopened others automatically,
+            // and their logical units must be updated too.
             if !volume.is_store()
                 && volume.record().replica.is_none()
                 && !self.serving.serves(&volume)

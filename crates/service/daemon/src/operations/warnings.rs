@@ -32,7 +32,8 @@ impl Operations {
             Request::TenantSet(set) => self.about_tenant(&set.name, request)?,
             Request::ChapAdd(add) => self.about_accounts(|pool| {
                 let is_new = |old: &ChapAccount| add.accounts.iter().any(|it| it.user == old.user);
-                // The account exists, so the command will be refused and changes nothing.
+                // One of the accounts exists and `replace` is not set. The command will be refused and change nothing, so there
+                // is nothing to warn about.
                 if !add.replace && pool.iter().any(is_new) {
                     return;
                 }
@@ -179,8 +180,8 @@ impl Operations {
         Ok(self.about_access(&records, &domains))
     }
 
-    /// Warns about the members that can fence now, but could not with the settings `https`, or if the pool also refused the
-    /// certificate `more`.
+    /// Warns about the domain members whose fence agent can use the pool now, but could not after a change. `https` are the
+    /// settings after the change. `more` is a certificate that the change would add to the refused ones.
     fn about_agents(&self, https: &Https, more: Option<&String>) -> Vec<String> {
         let already = self
             .certificates
@@ -202,8 +203,8 @@ impl Operations {
         self.about_agents(&https, None)
     }
 
-    /// Returns a conditional warning for fence agents that may use `what`. The pool cannot tell, because it does not know the
-    /// current `ip=` option of each cluster.
+    /// Returns a warning that the fence agents must be reconfigured if they use `what`, which is an address or port that is going
+    /// away. The pool cannot tell whether they do, because it does not know the current `ip=` option of each cluster.
     fn agents_that_use(&self, what: &str) -> Option<String> {
         let domains = BTreeSet::from_iter(self.domains.holders().into_iter().map(|it| it.domain));
         (!domains.is_empty()).then(|| {
@@ -254,7 +255,8 @@ impl Operations {
                 advice::command!("server invite --replace {}", name)
             ));
         }
-        // Clients use a server's own address only if the pool has no pool address.
+        // Without a pool address, fence agents and other clients connect to the servers' own addresses. Warn that they may be
+        // using an address of the server that is removed.
         if self.servers.address_list().is_empty() {
             let address = format!("an address of {name}");
             warnings.extend(self.agents_that_use(&address));

@@ -1,4 +1,5 @@
-//! Builds the parts of the daemon: first the [`Context`], then the [`Subjects`], and then those that concern the whole pool.
+//! Builds [`Operations`] in three steps: the shared objects in [`Context`], then the handlers for each subject in [`Subjects`],
+//! and then the handlers that concern the whole pool, such as health and backup.
 
 use std::sync::{Arc, Mutex};
 

@@ -1,4 +1,4 @@
-//! The aliases of initiators. They are all stored in one document of the pool.
+//! The aliases of initiators, which are names that an operator gives them. All aliases are stored in one document of the pool.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,4 @@
-//! Which certificates the API refuses.
+//! The commands that list certificates, and that make the API refuse a certificate or accept it again.
 
 use std::sync::Arc;
 

@@ -17,7 +17,8 @@ impl AccessOps {
         let record = lookup::volume(&self.pool, &name)?.record();
         let (iscsi, nvme) = self.service.lasting_addresses();
         let (addresses, mut paths) = (servers.address_list(), servers.server_paths());
-        // Drop the paths that have only loopback portals. Older clients prefer any listed path to a pool address.
+        // If the target has a portal that is not on loopback, leave out each server whose portals are all on loopback. Older
+        // clients prefer any server in `paths` to a pool address, so they would try to connect to a loopback address.
         if !iscsi.iter().all(|it| is_loopback_portal(it)) {
             paths.retain(|path| {
                 !path
@@ -71,8 +72,9 @@ impl AccessOps {
     }
 }
 
-/// The names that multipathd can give a volume's map. The udev rules of sg3_utils rank the T10 identifier above a locally
-/// assigned NAA identifier (type 3), and below all others.
+/// Returns the device paths that multipathd in a guest may create for the volume. Normally the path contains the volume's EUI-64
+/// or NAA identifier, whose hexadecimal digits are `digits`. For a locally assigned NAA identifier (type 3), the udev rules of
+/// sg3_utils prefer the T10 identifier. The path may then contain `serial` instead.
 fn map_names(is_eui: bool, digits: &str, serial: &str) -> Vec<String> {
     const MAP: &str = "/dev/disk/by-id/dm-uuid-mpath-";
     let mut names = vec![format!("{MAP}{}{digits}", if is_eui { 2 } else { 3 })];

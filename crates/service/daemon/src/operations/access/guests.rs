@@ -34,7 +34,8 @@ impl AccessOps {
         stuck.into_iter().map(describe).collect()
     }
 
-    /// The guests whose registrations depend on the ISID of QEMU's initiator.
+    /// Returns the guests that use QEMU's iSCSI initiator, and have lost a registration or will lose it when they reconnect. QEMU
+    /// picks a random session identifier (ISID), and a registration normally belongs to one ISID.
     pub(in crate::operations) fn qemu_registrants(&self) -> Vec<QemuRegistrant> {
         let recognized = self.service.sessions_of_qemu();
         let is_qemu = |session: &NexusSession<Disk>| {
@@ -76,8 +77,8 @@ impl AccessOps {
     }
 }
 
-/// Returns the problem with the registration of the initiator that is logged in as `nexus`, or `None` if there is none. `is_up`
-/// says whether a nexus has a session.
+/// Returns whether the initiator that is logged in as `nexus` has lost its registration through a new ISID, or is at risk of
+/// that. Returns `None` if it has no such problem. `is_up` says whether a nexus has a session.
 fn registration(
     keys: &State,
     nexus: &Nexus,

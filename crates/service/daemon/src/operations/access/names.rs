@@ -15,7 +15,8 @@ use volume_manager::pool::ChangedVolumes;
 use super::AccessOps;
 use crate::operations::lock;
 
-/// The volumes that have a grant to a malformed name. A health inspection reads only these and the volumes that have changed.
+/// Remembers which volumes have a grant to a malformed initiator name. Each health inspection then has to read only these volumes
+/// and those that have changed.
 pub(in crate::operations) struct MistakenGrants {
     changed: ChangedVolumes,
     luns: BTreeSet<u16>,
@@ -91,7 +92,8 @@ impl AccessOps {
         })
     }
 
-    /// Whether a grantee is the name of one initiator that has no grant or key on the volume, and no session.
+    /// Whether `name` may be mistyped: it is the name of a single initiator, and that initiator has no session, and no grant or
+    /// registration on the volume.
     pub(super) fn is_unknown(&self, volume: &Volume<Disk>, name: &str) -> bool {
         Grantee::parse(name).is_initiator()
             && !volume.record().grants.contains_key(name)
@@ -99,19 +101,22 @@ impl AccessOps {
             && !self.is_real(volume, name)
     }
 
-    /// The initiators of a member that have no session, and no key or grant of their own on the volumes of the domain.
+    /// Returns those initiator names of `member` that may be mistyped. Such a name has no session, and no registration or grant
+    /// of its own on any volume of the domain.
     pub(in crate::operations) fn unknown_initiators(
         &self,
         domain: &fencing::Domain,
         member: &str,
     ) -> Vec<String> {
-        // The member is already fenced, which has removed its keys and perhaps its sessions. Their absence proves nothing.
+        // Report nothing for a member that is already fenced. The fence has removed its registrations and perhaps its sessions,
+        // so their absence does not show that a name is mistyped.
         if domain.is_fenced(member) {
             return Vec::new();
         }
         let mut unknown = crate::domains::policy::names_to_fence(domain, member);
         let logged_in = self.names_logged_in(tenant::of(&domain.name));
-        // Skip malformed names. `names_to_fence` also returns the names that were probably meant, and those are checked.
+        // Skip malformed names, such as a list of names that was stored as one. `names_to_fence` also returns each name in such a
+        // list, and those names are checked.
         unknown.retain(|name| !logged_in.contains(name) && mistake(name).is_none());
         for uuid in &domain.volumes {
             if unknown.is_empty() {

@@ -30,9 +30,9 @@ impl AccessOps {
         })
     }
 
-    /// Returns the health problems of NVMe. One is a fence that can be bypassed: a member has names for only one protocol, and a
-    /// volume is granted to any name of the other protocol. The others are NQNs in the wrong case, a server that is too old for
-    /// NVMe, and hosts that have not authenticated.
+    /// Returns the health problems of NVMe. One is a fence that can be bypassed: a domain knows a member's names for only one of
+    /// iSCSI and NVMe, and a volume is writable for `*` or for a prefix of the other protocol. The other problems are NQNs with
+    /// the wrong letter case, a server that is too old for NVMe, and hosts that have not authenticated.
     pub(in crate::operations) fn nvme_findings(&self, domains: &[Domain]) -> Vec<Finding> {
         if self.service.nvme_portals().is_empty() {
             return Vec::new();
@@ -75,8 +75,8 @@ impl AccessOps {
         Some(Finding::new("nqn-case", domain, Level::Warning, what).advise(advice))
     }
 
-    /// The NQN of a connected host that differs from `name` only in case, if no host with that very name is connected.
-    /// Only the hosts of the tenant that owns `object` count.
+    /// Returns the NQN of a connected host that differs from `name` only in letter case. Returns `None` if a host with exactly
+    /// this name is connected. `object` is the name of a volume or fence domain, and only the hosts of its tenant count.
     pub(super) fn host_in_other_case(&self, object: &str, name: &str) -> Option<String> {
         if !is_nqn(name) {
             return None;
@@ -95,8 +95,8 @@ impl AccessOps {
         }
     }
 
-    /// Warns about NVMe hosts that connected without authentication, if it is required now. When such a host reconnects and has
-    /// no secret, Linux removes its disks.
+    /// Warns about NVMe hosts that connected without authentication, if the pool has begun to require authentication since. When
+    /// such a host reconnects without a secret, it is refused, and Linux then removes the host's NVMe disks.
     fn unauthenticated(&self) -> Option<Finding> {
         self.credentials.chap()?;
         let sessions = self.service.sessions().into_iter().filter(|session| {

@@ -24,7 +24,7 @@ use crate::operations::space::SpaceSettings;
 use crate::operations::{Operations, lock};
 use crate::target_name::remember;
 
-/// The device of each quorum region of a backup.
+/// Returns the names of the quorum devices of the backup's fence domains, one entry for each domain that has such a device.
 pub(super) fn quorum_devices(backup: &Backup) -> Vec<String> {
     let devices = backup.domains.iter().filter_map(|d| match &d.quorum {
         Some(QuorumLocation::Device(device)) => Some(device.clone()),
@@ -182,7 +182,7 @@ impl BackupOps {
         }
     }
 
-    /// Refuses the restore if the pool lacks a device on which the backup places a volume, its keys or a quorum region.
+    /// Refuses the restore if the pool lacks a device that the backup names for a volume, for its keys, or as a quorum device.
     fn check_devices(&self, backup: &Backup) -> Result<(), Failure> {
         let quorum = quorum_devices(backup);
         let of_mailboxes = backup.domains.iter().flat_map(|domain| &domain.mailbox_on);
@@ -228,7 +228,8 @@ impl BackupOps {
             .unwrap_or_default();
         let turns_encryption_on = backup.require_encryption && !self.encryption.is_required()?;
         let mut make = || -> Result<(), Failure> {
-            // Refuse the certificates first, so that a stolen one never gives access to a restored volume.
+            // First put the backup's refused certificates on this pool's list of refused certificates, so that a stolen
+            // certificate never gives access to a restored volume.
             for certificate in backup.refused_certificates.difference(&refused_before) {
                 self.access
                     .certificate_change(certificate, true, operator)?;

@@ -1,4 +1,5 @@
-//! The chores of the devices: adds and removes the tiebreaker, and keeps the list of devices in step with the pool.
+//! Periodic work for the devices: adds and removes the tiebreaker, and updates the list of devices to open at startup so that it
+//! matches the pool.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,7 +20,8 @@ use crate::{lookup, tiebreaker};
 impl DeviceOps {
     /// Adds a tiebreaker if one is needed, removes those that are not, and forgets devices that have left the pool.
     pub(crate) fn keep_tiebreaker_and_list(&self) -> Result<(), Failure> {
-        // A failure of one of these must not keep the tiebreaker from being added.
+        // Run the other periodic updates first. Their failures are only logged, so that they cannot keep the tiebreaker from
+        // being added below.
         for kept in [
             self.remember_target_name(),
             self.servers.remember_target_ports(),
@@ -71,7 +73,8 @@ impl DeviceOps {
         let is_needed = self
             .threads
             .run(move || async move { devices::witness_needed(&pool).await })?;
-        // Health reports a tiebreaker that is not allowed.
+        // If the pool requires encryption and the state directory is not encrypted, no tiebreaker is allowed there. That is no
+        // error here, because the health check reports it.
         if !is_needed || !self.encryption.allows_tiebreaker()? {
             return Ok(());
         }
@@ -100,7 +103,8 @@ impl DeviceOps {
             let added = self.threads.run(move || async move { devices::witness_add(&pool, source).await })?;
             let info = added.map_err(|error| explain(&error))?;
             if let Err(error) = list.put(entry(false)) {
-                // The tiebreaker is in the pool now, so its file must not be deleted. The next start corrects the list.
+                // Do not fail, because the error path below would delete the file of a tiebreaker that is now in the pool. The
+                // next start corrects the device list.
                 tracing::warn!(failure = %unwritten(&error), "a new tiebreaker could not be recorded in the device list");
             }
             Ok(info)
@@ -132,7 +136,8 @@ impl DeviceOps {
         self.audit.log().record(Event::WitnessRemoved {
             device: name.to_owned(),
         });
-        // If the old tiebreaker's file was deleted, its replacement has the same path. Keep that file and its entry.
+        // If somebody deleted the old tiebreaker's file, a new tiebreaker has been created at the same path. Keep the new file
+        // and its entry in the device list.
         let others = lookup::device_infos(&self.pool, &self.threads)?;
         if others.iter().any(|other| Path::new(&other.path) == path) {
             return Ok(());

@@ -10,7 +10,8 @@ use super::DeviceOps;
 use crate::{lookup, tiebreaker};
 
 impl DeviceOps {
-    /// Adds the devices that joined the pool while this server was a standby to the list for the next start.
+    /// Adds the pool's devices that this server's device list lacks, so that the next start opens them. Those are the devices
+    /// that joined the pool while this server was a standby.
     pub(in crate::operations) fn list_shared_devices(&self) -> Result<(), Failure> {
         let mut list = self.lock_list();
         for info in lookup::device_infos(&self.pool, &self.threads)?
@@ -30,7 +31,7 @@ impl DeviceOps {
     /// disk uses the page cache now, so that a restart is needed.
     pub(in crate::operations) fn bypass_the_cache(&self) -> Result<bool, Failure> {
         let mut list = self.lock_list();
-        // Skip the tiebreaker, because it is removed from a shared pool.
+        // Skip the tiebreaker. It is removed when the pool is shared with other servers, so its use of the cache does not matter.
         let tiebreakers = tiebreaker::files(&self.state);
         let cached: Vec<Entry> = list
             .entries()

@@ -19,7 +19,8 @@ use crate::explain::explain;
 use crate::lookup;
 
 impl DeviceOps {
-    /// Records the identities of the pool and its devices, by which the next start finds its disks.
+    /// Records the UUIDs of the pool and its devices with the device list. The next start finds the disks by these UUIDs, even if
+    /// their paths have changed.
     pub(super) fn record_devices(&self) -> Result<(), Failure> {
         let mut list = self.lock_list();
         let pool = Arc::clone(&self.pool);
@@ -39,7 +40,8 @@ impl DeviceOps {
                 list.get(&path).map(|it| it.direct),
             );
             let is_in_use = state.unusable.is_none();
-            // The path of a device that is not in use may be another disk's now.
+            // For a device that is not in use, prefer the setting `direct` that was recorded for its UUID. The list entry at its
+            // path may belong to another disk now.
             let direct = if is_in_use {
                 listed.or(before)
             } else {
@@ -56,7 +58,8 @@ impl DeviceOps {
                 is_left_out,
                 ..KnownDevice::at(state.uuid, &entry)
             });
-            // Restore the list entry of a device in use. It was removed with that of a missing disk that had the same path.
+            // Add the list entry again if a known device is in use but has none. That happens when the device had the same path
+            // as a missing disk, and the entry was removed as that of the missing disk.
             if is_in_use && listed.is_none() && before.is_some() && entry.path.is_absolute() {
                 list.put(entry).map_err(|error| unwritten(&error))?;
             }
@@ -81,7 +84,7 @@ impl DeviceOps {
         find_disk::locate(pool, info.uuid, Path::new(&info.path), recent)
     }
 
-    /// Whether it may be worth opening a missing device.
+    /// Whether a missing device seems to have returned, and this daemon may open it automatically.
     pub(super) fn is_back(&self, info: &DeviceInfo) -> bool {
         if !self.is_named(info) {
             return false;
@@ -96,12 +99,14 @@ impl DeviceOps {
         }
     }
 
-    /// Whether an operator or another server has told this daemon to use the device. No other device is opened automatically:
-    /// after a copy of a pool was imported, its recorded path and its label would lead to a disk of the original pool.
+    /// Whether an operator or another server has told this daemon to use the device. No other device is opened automatically. The
+    /// reason is that the imported pool may be a copy of another pool. The recorded path and the label of a device that the
+    /// import did not name would then lead to a disk of the original pool.
     fn is_named(&self, info: &DeviceInfo) -> bool {
         let path = Path::new(&info.path);
         let list = self.lock_list();
-        // A disk loses its list entry when another disk takes its path. It is then still known by the UUID in its label.
+        // The device list is keyed by path, so a disk loses its entry when another disk takes its path. The list still knows the
+        // UUID of the disk, so look that up too.
         let known = list.known().and_then(|known| known.get(info.uuid));
         let is_known = known.is_some_and(|known| !known.is_left_out);
         let is_named = self.servers.is_shared() || is_known || list.get(path).is_some();
@@ -147,7 +152,8 @@ impl DeviceOps {
         if list.get(&path).is_some() {
             return Err(refusal(format!("{shown} is the path of another device")));
         }
-        // The list changes first, and in one step. After a crash, the next start opens the new path and records it in the pool.
+        // Replace the path in the device list first, with a single write, and then in the pool. After a crash in between, the
+        // next start opens the new path and records it in the pool.
         let old = list.entries().to_vec();
         let mut new = old.clone();
         new.retain(|it| it.path != before);
@@ -183,8 +189,8 @@ impl DeviceOps {
             Some(path) => path,
             None => self.locate(info, false).unwrap_or(Ok(before.clone()))?,
         };
-        // The disk may now have the old path of another disk that is still missing. Remove the missing disk's entry. That disk
-        // can be found by its label without one.
+        // The disk may have come back at the old path of another disk that is still missing. Remove the missing disk's entry from
+        // the device list. That disk needs no entry, because it can be found by its label.
         let node = |path: &Path| {
             path.canonicalize()
                 .ok()
@@ -203,7 +209,7 @@ impl DeviceOps {
         let stale: Vec<PathBuf> = stale
             .filter(|old| !is_open(old) && node(old).as_ref() == Some(&found))
             .collect();
-        // Keep at least one entry, because an empty list means that there is no pool.
+        // Keep at least one entry in the device list. With an empty list, the next start would assume that there is no pool.
         for old in stale.iter().take(list.entries().len().saturating_sub(1)) {
             list.remove(old).map_err(|error| unwritten(&error))?;
         }

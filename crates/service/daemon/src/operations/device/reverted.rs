@@ -1,4 +1,5 @@
-//! Reverted disks, which went back to an older state: `volume accept-older-data`, and what the daemon does automatically.
+//! Handles reverted disks, which went back to an older state. This file has the command `volume accept-older-data`, and the
+//! daemon's periodic work that detects such disks and rebuilds their copies.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,9 +22,11 @@ use crate::operations::{Operations, lock};
 /// The time until the next attempt to bring a reverted device online, after an attempt has failed.
 const REST: Duration = Duration::from_secs(60);
 
-/// How long a single server waits for the devices to record new counters before it serves guests.
+/// How long a single server waits at startup for [`DeviceOps::begin_counters`] to write the device counters. After this time it
+/// serves guests anyway.
 const START_PATIENCE: Duration = Duration::from_secs(10);
-/// The same limit in a pool of several servers. It is short, because guests may be waiting for a failover.
+/// How long a server of a pool of several servers waits for the device counters to be written. This is short, because guests may
+/// be waiting for a failover.
 const FAILOVER_PATIENCE: Duration = Duration::from_millis(500);
 
 /// The state that the chores keep to detect and rebuild reverted disks.
@@ -50,8 +53,9 @@ fn zero_again(zero: ZeroAgain) -> volume_manager::pool::ZeroAgain {
 }
 
 impl DeviceOps {
-    /// Accepts the older data of a volume on a reverted disk, and serves it again. `believe` names the device whose copy is used.
-    /// `zero` says which of the volume's new space is zeroed again.
+    /// Accepts the older data of a volume on a reverted disk, and serves the volume again. `believe` names the device whose copy
+    /// is used. `zero` is for a volume that has lost the map of which chunks of its new space are zeroed. It says which of those
+    /// chunks are zeroed again.
     pub(super) fn volume_accept_rollback(
         &self,
         name: &str,
@@ -83,7 +87,8 @@ impl DeviceOps {
             .threads
             .run(accepting)?
             .map_err(|error| explain(&error));
-        // Update the logical unit even after an error. The data may have been accepted although the zeroing was refused.
+        // Update the logical unit even after an error. The older data may have been accepted before the zeroing step failed, and
+        // the volume can then be served.
         let served = held.bring_in_line();
         self.serving.tell(&accepted?, served?);
         self.volumes.volume_show(name)
@@ -103,8 +108,9 @@ impl DeviceOps {
         Ok(())
     }
 
-    /// Records new device counters before guests can write. Otherwise, after an early crash, a disk that was reverted to its
-    /// state at the last shutdown would look current, and would overwrite its mirror.
+    /// Advances the counter of each device and records it on the other devices, before guests can write. A reverted disk is
+    /// detected by a counter that is lower than recorded. Without this step, a disk that was reverted to its state at the last
+    /// shutdown would look current after a crash soon after the start. Its old data could then overwrite the other copy.
     pub(crate) fn begin_counters(&self, is_shared: bool) {
         let (pool, (report, done)) = (Arc::clone(&self.pool), std::sync::mpsc::channel());
         // The task continues after the timeout below, because abandoning a write would take a slow device out of use.
@@ -123,7 +129,8 @@ impl DeviceOps {
         self.save_counters();
     }
 
-    /// Saves the recorded counters in the state directory, if they have changed.
+    /// Saves a copy of the device counters in the state directory, if they have changed. With this copy, a later start can detect
+    /// reverted disks even if all disks were reverted together.
     pub(crate) fn save_counters(&self) {
         let mut rollbacks = lock(&self.reverted);
         counters::save(
@@ -133,8 +140,8 @@ impl DeviceOps {
         );
     }
 
-    /// Brings reverted devices online, so that their copies are rebuilt. If a different disk was found in the place of a device,
-    /// that device is left to the operator.
+    /// Brings reverted devices online, so that their copies are rebuilt from the other copies. This does not apply if a different
+    /// disk was found at the path of a device. An operator has to handle that case.
     pub(in crate::operations) fn rebuild_reverted(&self) -> Result<(), Failure> {
         let pool = Arc::clone(&self.pool);
         for device in self

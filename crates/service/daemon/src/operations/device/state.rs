@@ -46,7 +46,8 @@ pub(super) fn path_lost(info: &DeviceInfo, condition: &Condition) -> Option<Stri
             ))
         }
         Place::Deleted | Place::Moved(None) if info.role == DeviceRole::Witness => {
-            // Only a single server replaces its tiebreaker.
+            // The advice depends on the kind of pool. Only the daemon of a single server replaces a failed tiebreaker
+            // automatically.
             let advice = match lent(Path::new(path)) {
                 None => {
                     format!(
@@ -114,7 +115,8 @@ fn exact(size_bytes: u64) -> String {
 
 /// Returns warnings about the storage below a device that could later lose data or make a fence fail.
 pub(super) fn warnings(info: &DeviceInfo, condition: &Condition) -> Vec<String> {
-    // Tests name their temporary folder here. Its file system may be in memory, copy-on-write or small.
+    // Give no warnings for devices below the folder in `RINGFENCE_SCRATCH`. Tests set it to their temporary folder, whose file
+    // system may be in memory, copy-on-write or small.
     let scratch = std::env::var_os("RINGFENCE_SCRATCH").filter(|folder| !folder.is_empty());
     if scratch.is_some_and(|folder| Path::new(&info.path).starts_with(folder)) {
         return Vec::new();

@@ -168,7 +168,8 @@ impl DeviceOps {
         Ok(())
     }
 
-    /// Finds the missing devices that wait to be unlocked (dm-crypt), at startup. Does nothing in a pool of local disks.
+    /// At startup, finds the missing devices that are encrypted with dm-crypt and not unlocked yet. Does nothing in a pool of
+    /// local disks.
     pub(crate) fn note_locked(&self) -> Result<(), Failure> {
         if !self.links.is_in_pool() {
             let pool = Arc::clone(&self.pool);

@@ -1,4 +1,5 @@
-//! Asks for the facts about each device's disks in the background, on this server or on the one that has the device.
+//! Collects facts about the physical disks below each device, such as serial numbers and SMART data. Each *inquiry* runs in the
+//! background, and asks the server that has the device.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use volume_manager::DeviceInfo;
 const PERIOD: Duration = Duration::from_secs(60);
 /// The time until the next request if the server has not answered.
 const RETRY: Duration = Duration::from_secs(10);
-/// How long a caller waits for the first facts about a device, which need only sysfs.
+/// How long a caller waits for the first facts about a device. They come quickly, because the first inquiry reads only sysfs and
+/// does not run smartctl.
 const FIRST: Duration = Duration::from_secs(2);
 
 /// The result of the last inquiry about a device.
@@ -73,7 +75,8 @@ impl Inquiries {
 }
 
 fn inquire(links: &Links, subject: (String, bool), last: Option<Found>) -> Found {
-    // The first inquiry does not wait for smartctl. The second one follows at once.
+    // The first inquiry about a device skips the slow smartctl. Its result expires at once, so that the next refresh starts a
+    // second inquiry, which reads the SMART data.
     let (smart, lasts) = match last {
         None => (Smart::Skip, Duration::ZERO),
         Some(_) => (Smart::Read, PERIOD),
@@ -97,7 +100,8 @@ fn merge(mut last: DiskFacts, answer: Result<DiskFacts, Failure>, is_in_use: boo
         |facts: &DiskFacts| Vec::from_iter(facts.disks.iter().map(|disk| disk.serial.clone()));
     let why = match answer {
         Ok(new) if is_in_use && (!new.disks.is_empty() || last.disks.is_empty()) => return new,
-        // Another disk may be at the path of a device that is out of use.
+        // For a device that is out of use, accept the answer only if the serial numbers are unchanged. Another disk may be at the
+        // device's path now.
         Ok(new) if !new.disks.is_empty() && serials(&new) == serials(&last) => return new,
         Ok(new) if is_in_use => {
             last.encryption = new.encryption;

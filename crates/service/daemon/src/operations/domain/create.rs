@@ -42,7 +42,8 @@ pub(super) fn most_copies(volumes: &[Arc<PoolVolume<Disk>>]) -> usize {
 
 api::handles! { Operations (self, operator, sink):
     DomainCreate(wanted) => {
-        // A restore bypasses this check, so that it keeps malformed names that an older version has stored.
+        // Refuse malformed initiator names. A restore calls `domain_create` directly and so skips this check, because it must
+        // keep malformed names that an older version has stored.
         check_new(wanted.members.values().flat_map(|member| &member.initiators))?;
         self.replicas.check_may_join(&wanted.name, &wanted.volumes)?;
         self.fence_domains.domain_create(wanted, operator)
@@ -114,7 +115,8 @@ impl DomainOps {
                 }));
         }
         if !domain.members.is_empty() {
-            // Apply the existing grants to the domain to its new members.
+            // Volumes may already have a grant to `domain:NAME` from before the domain existed. Update all logical units, so that
+            // those grants apply to the new members.
             for volume in self.pool.volumes() {
                 self.serving.bring_in_line(&volume)?;
             }
@@ -145,7 +147,8 @@ impl DomainOps {
         self.check(domain)
     }
 
-    /// Checks, for a restore, that all `wanted` domains could be created one after the other. `volumes` do not exist yet.
+    /// Checks before a restore that all `wanted` domains could be created one after the other. `volumes` are the requests for the
+    /// backup's volumes, which do not exist yet.
     pub(in crate::operations) fn domains_fit(
         &self,
         wanted: &[DomainCreate],
@@ -174,7 +177,8 @@ impl DomainOps {
         Ok(())
     }
 
-    /// Builds and checks the requested domain. Its mailbox and the region on its quorum device are not assigned yet.
+    /// Builds the requested domain in memory, and checks it. The caller still has to create its mailbox, and to reserve space on
+    /// its quorum device.
     fn planned(&self, wanted: &DomainCreate, volumes: BTreeSet<Uuid>) -> Result<Domain, Failure> {
         let secret = random_bytes()?;
         let window_ms = match wanted.window_ms {
@@ -330,7 +334,8 @@ impl DomainOps {
     ) -> Result<Arc<PoolVolume<Disk>>, Failure> {
         let name = mailbox_name(&wanted.name);
         let request = CreateVolume {
-            // Guests need fencing also while a disk or a server is down.
+            // Create the mailbox even if it cannot get all its copies now, because guests need fencing also while a disk or a
+            // server is down. The missing copies are added by a queued job, so the pool must support those.
             allow_degraded: self.pool.may_write(Feature::QueuedJobs),
             ..self.mailbox_request(wanted, most_copies(volumes))?
         };
@@ -358,7 +363,8 @@ impl DomainOps {
             })
     }
 
-    /// Reserves the region of the quorum device and writes the document.
+    /// Stores the domain as a document in the pool. If it has a quorum device, this first reserves the space for the votes on
+    /// that device. Returns the domain's runtime state.
     pub(super) fn make_durable(
         &self,
         quorum: Option<&QuorumLocation>,

@@ -49,7 +49,8 @@ impl DomainOps {
             };
             self.audit.log().record(Event::Domain(event));
         }
-        // Return early on an error, and keep the pool's feature flag. After a timeout, the change may still take effect.
+        // On an error, return before `drop_unused_need` can clear the pool's feature flag `FenceOnPreempt`. If the error is a
+        // timeout, the change may still take effect, and would then need the flag.
         let changed = changed?;
         self.drop_unused_need();
         Ok(changed)

@@ -20,8 +20,8 @@ api::handles! { Operations (self, operator, sink):
 }
 
 impl DomainOps {
-    /// Revokes the certificates of former members that had the same names as the `joining` ones, so that they do not become valid
-    /// again.
+    /// Revokes the certificates of former members that had the same names as the `joining` members. Otherwise those old
+    /// certificates would become valid again when the names are reused.
     pub(super) fn revoke_earlier_certificates(
         &self,
         domain: &str,

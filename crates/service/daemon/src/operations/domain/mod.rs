@@ -1,4 +1,4 @@
-//! Fence domains.
+//! The commands that create, change, show and delete fence domains, and that fence and unfence their members.
 
 mod create;
 mod describe;
@@ -140,8 +140,9 @@ impl DomainOps {
     }
 }
 
-/// Fails if an atomic write to one of `volumes` may still be carried out, although it began before members lost their access.
-/// `done` describes the change, which has been made in any case. It starts the error message.
+/// Fails if an atomic write to one of `volumes` is stuck and may still be replayed. Such a write may come from a member that has
+/// just lost its access. `done` describes the change of the domain, which has been made even if this check fails. The error
+/// message begins with it.
 fn check_ended(volumes: &[Arc<Volume<Disk>>], done: &str) -> Result<(), Failure> {
     let refusing = volumes.iter().filter_map(|volume| {
         let reason = volume.writes_refused()?;

@@ -1,10 +1,10 @@
 //! Changes the quorum device of a fence domain.
 //!
-//! The votes recorded on a quorum device no longer matter once no member is fenced and no operation is in progress. The domain's
-//! task is then stopped, and one commit names the new device, whose register is empty. The task then starts again, as after a
-//! restart.
+//! The votes recorded on a quorum device no longer matter once no member is fenced and no operation is in progress. In that state
+//! the command stops the domain's task, and stores the new device in one commit. The new device has no votes recorded yet. The
+//! task then starts again, as after a restart of the daemon.
 //!
-//! A quorum server cannot be replaced in this way, because fences in other pools may depend on its register.
+//! A quorum server cannot be replaced in this way, because fences in other pools may depend on the votes that it has recorded.
 
 use std::sync::Arc;
 

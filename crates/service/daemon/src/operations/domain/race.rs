@@ -19,8 +19,8 @@ use crate::domains::Running;
 use crate::explain::explain;
 use crate::operations::Operations;
 
-/// How long a client waits for the verdict of a race. This is very long, because a race ends only when the fences of its losers
-/// are proven, and they are retried until then.
+/// How long a client waits for the verdict of a race. This is very long, because a race ends only when the fence of each loser is
+/// proven to have worked, and a fence is retried until then.
 const RACE_PATIENCE: Duration = Duration::from_secs(24 * 3600);
 
 fn left(name: &str) -> Failure {
@@ -57,7 +57,8 @@ impl DomainOps {
         group.insert(racing.member.clone());
         let mut epoch = racing.epoch;
         let mut id = racing.id;
-        // If the claim's epoch has just ended, repeat the claim once with the current epoch.
+        // A claim is a member's request to win the race of one epoch. If that epoch has just ended, repeat the claim once with
+        // the current epoch.
         for again in [true, false] {
             let claim = Claim {
                 id,
@@ -127,7 +128,8 @@ impl DomainOps {
             .asked_by
             .iter()
             .find_map(|it| domain.member_of(&api::names::fold(it)));
-        // Fall back to the certificate's name. A guest whose hypervisor runs the initiator does not know its initiator name.
+        // `by` is the member that asks for the fence. If the initiator names in the request identify no member, use the name in
+        // the client's certificate. A guest whose hypervisor runs the initiator does not know its initiator name.
         let by = by.or(certificate_of(operator));
         let input = Input::Fence {
             id,
@@ -174,7 +176,8 @@ impl DomainOps {
         domain.member(member).map_err(|error| wrong(&error))?;
         let incarnation = boot.map(|boot| fencing::incarnation(domain.uuid, boot, member));
         if incarnation.is_some() {
-            // Load the record of the members' boots first. Without it, the boot that was fenced would look like a new one.
+            // First load the pool's record of each member's boot ID. Without that record, a member that has not rebooted since
+            // its fence would seem to have rebooted.
             let (domains, uuid) = (Arc::clone(&self.domains), domain.uuid);
             self.threads
                 .on_control(
@@ -188,7 +191,7 @@ impl DomainOps {
             let message = format!(
                 "{member} still has a session from before its fence, so it has not rebooted"
             );
-            // The session may be about to close, so let the client try again.
+            // The old session may be about to close, so the error tells the client to try again.
             return Err(Failure::refused(message)
                 .with_code(Code::TryAgain)
                 .advise(format!("reboot {member}")));
@@ -216,8 +219,8 @@ impl DomainOps {
         }
         match reply? {
             Some(Reply::Unfenced { .. }) => {
-                // Store the boot ID before replying. The member starts to use the volumes as soon as it gets the reply, and a
-                // later fence must know this boot even after a restart of the daemon.
+                // Store the member's boot ID before replying. The member starts to use the volumes as soon as it gets the reply.
+                // If it is fenced again, the daemon must know which boot was fenced, even after the daemon has restarted.
                 if incarnation.is_some() || domain.is_fenced(member) {
                     self.remember_boot(&running, member, incarnation)?;
                 }

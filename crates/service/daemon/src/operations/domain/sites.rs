@@ -1,4 +1,4 @@
-//! Creates and removes the domain of a replica group, when the group changes sites.
+//! Creates or removes the fence domain of a replica group at this site, when the group moves from one site to the other.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -35,7 +35,7 @@ impl DomainOps {
         }
     }
 
-    /// See [`replication::Services::check_domain`].
+    /// Checks that a fence domain from the other site could be created here. See [`replication::Services::check_domain`].
     pub(in crate::operations) fn check_from_other_site(
         &self,
         domain: &Domain,
@@ -74,7 +74,8 @@ impl DomainOps {
             .transpose()
     }
 
-    /// See [`replication::Services::stop_domain`].
+    /// Stops the task of a fence domain that moves to the other site, and returns the domain as it is stored. See
+    /// [`replication::Services::stop_domain`].
     pub(in crate::operations) fn stop_for_other_site(
         &self,
         uuid: Uuid,
@@ -100,7 +101,7 @@ impl DomainOps {
         self.stored_domain(uuid)
     }
 
-    /// See [`replication::Services::remove_domain`].
+    /// Removes a stopped fence domain and its mailbox from this site. See [`replication::Services::remove_domain`].
     pub(in crate::operations) fn remove_for_other_site(
         &self,
         uuid: Uuid,
@@ -124,7 +125,8 @@ impl DomainOps {
             .map_or(Ok(()), |it| self.delete_mailbox(&it.record().name))
     }
 
-    /// See [`replication::Services::create_domain`].
+    /// Creates a fence domain that comes from the other site. `request` describes its mailbox. See
+    /// [`replication::Services::create_domain`].
     pub(in crate::operations) fn create_from_other_site(
         &self,
         domain: Domain,

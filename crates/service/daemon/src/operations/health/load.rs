@@ -1,4 +1,4 @@
-//! The I/O of volumes, initiators and devices: now, and in the last 24 hours.
+//! Reports the I/O load of volumes, initiators and devices: the current load, and the history of the last 24 hours.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -40,7 +40,7 @@ impl HealthOps {
         })
     }
 
-    /// Samples the counters for the history from now on.
+    /// Starts the periodic task that adds the I/O counters of volumes and devices to the history.
     pub(in crate::operations) fn start_history(self: &Arc<Self>) -> std::io::Result<()> {
         let (this, first) = (Arc::clone(self), Next::After(self.history.next_in()));
         self.timer.add(Task::History, first, move |_| {

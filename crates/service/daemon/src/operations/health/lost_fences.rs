@@ -1,4 +1,5 @@
-//! Detects fences by reservation that have lost their effect, although nobody lifted them.
+//! Detects guests that were fenced through a persistent reservation and can write again, although nobody has unfenced them.
+//! Either the guest has registered again, or a reboot of the server has dropped the reservation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,8 +16,9 @@ use volume_manager::pool::ChangedVolumes;
 use volume_manager::{Persist, Pool};
 
 const DROPPED: &str = "reservation-dropped";
-/// How long health reports a fenced guest that has registered again. A limit is needed, because the session of a hypervisor's
-/// initiator survives the reboot that health advises.
+/// How long health reports a fenced guest that has registered again. The report normally ends with the guest's session, when the
+/// operator reboots the guest. A time limit is needed too, because the session survives that reboot if a hypervisor runs the
+/// initiator.
 const RETURN_REPORTED: Duration = Duration::from_secs(24 * 3600);
 
 /// One finding for each guest that has registered again on a session that was fenced.
@@ -24,7 +26,8 @@ pub(super) fn returned_guests(target: &Target<Disk>) -> Vec<Finding> {
     let mut guests: BTreeMap<String, BTreeMap<String, bool>> = BTreeMap::new();
     for session in target.sessions() {
         let nexus = session.nexus();
-        // QEMU keeps its session while its guest reboots.
+        // QEMU's initiator (libiscsi) keeps its session while the guest reboots, so a new registration on that session may be
+        // legitimate. It is reported only if the guest has then fenced another guest.
         let outlasts_reboots = !nexus.is_host() && is_libiscsi_isid(nexus.initiator.isid);
         let counts =
             |it: &Return| (it.has_fenced || !outlasts_reboots) && it.at.elapsed() < RETURN_REPORTED;
@@ -65,7 +68,8 @@ pub(super) struct DroppedReservations {
     /// The names of the volumes that were being reported before the daemon restarted. Each is removed when it is seen in the
     /// pool.
     remembered: BTreeSet<String>,
-    /// All such volumes that this daemon has found. Each is reported only once, because another reboot would end this daemon.
+    /// All volumes with a dropped reservation that this daemon has found, including the resolved ones. A resolved volume is not
+    /// reported again: only another reboot of the server could drop its reservation again, and that would end this process.
     found: BTreeSet<Uuid>,
     unresolved: BTreeSet<Uuid>,
 }
@@ -80,8 +84,9 @@ impl DroppedReservations {
         }
     }
 
-    /// Reports each such volume until it is reserved again, or the operator sets `--persist always`. In a domain with
-    /// `--fence-on-preempt` that setting is automatic, so only a new reservation ends the report.
+    /// Returns a finding for each volume whose reservation was dropped by a reboot. A volume is reported until a guest reserves
+    /// it again, or the operator sets `--persist always`. In a domain with `--fence-on-preempt` that setting is automatic, so
+    /// only a new reservation ends the report.
     pub(super) fn findings(
         &mut self,
         pool: &Pool<Disk>,

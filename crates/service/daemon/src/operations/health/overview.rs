@@ -17,7 +17,8 @@ use crate::operations::Operations;
 
 /// How long a request waits for another overview request, which may be blocked by a device.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// The same limit for a client's first request, such as `pool status`. It is longer, because that client has nothing to show yet.
+/// How long a client's first request, such as `pool status`, waits for another overview request. This is longer than
+/// [`PATIENCE`], because that client has nothing to show yet.
 const FIRST_PATIENCE: Duration = Duration::from_secs(20);
 
 /// How many volumes are described at once.
@@ -27,9 +28,9 @@ const BATCH: usize = 128;
 pub(super) struct Watched {
     feed: Feed,
     changed: (ChangedVolumes, ChangedUnits),
-    /// The volumes to describe again.
+    /// The LUNs of the volumes whose description in `feed` has to be updated.
     due: BTreeSet<u16>,
-    /// The name under which each volume is in the feed.
+    /// For each LUN, the volume name that was last put into `feed`. It is needed to remove the entry after a rename or deletion.
     names: BTreeMap<u16, String>,
     /// The volumes that had a problem or a job in the last summary.
     unwell: Vec<u16>,

@@ -8,7 +8,8 @@ use disks::device_list::{DeviceList, LIST_NAME, known};
 use host::state_file::worker::{self, BRIEFLY, Reading};
 use monitoring::health::{Finding, own_state_directory};
 
-/// The problems of the state directory of the server `name`. It waits only briefly for that directory.
+/// Returns the health problems of `state`, the state directory of the server `name`. Reading the directory has a short timeout,
+/// because its file system may hang.
 pub(super) fn findings(
     (state, name): (&Path, &str),
     has_pool: bool,

@@ -9,7 +9,8 @@ use volume_manager::Pool;
 use volume_manager::config::StoreKind;
 use volume_manager::pool::thin;
 
-/// How long the shortage must last before it is reported. Replacing another slab uses free space temporarily.
+/// How long the lack of room to replace an old slab must last before it is reported. The room may be missing only briefly, while
+/// the pool replaces another slab.
 const PASSING: Duration = Duration::from_secs(60);
 
 pub(super) fn findings(pool: &Pool<Disk>) -> Option<Finding> {

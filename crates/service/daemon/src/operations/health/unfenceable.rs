@@ -1,4 +1,4 @@
-//! Guests that could not be fenced in the next split, or could not fence.
+//! Health warnings about guests that could not be fenced if their cluster split now, or that could not fence other guests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,7 +16,8 @@ use volume_manager::Pool;
 use super::lost_fences::fenced_on_preempt;
 use crate::audit::key_text;
 
-/// How long the warning is delayed, so that an operator has time to put the volumes of a new cluster into a domain.
+/// How long the warning of [`outside`] is delayed, so that an operator has time to put the volumes of a new cluster into a fence
+/// domain.
 const SETUP: Duration = Duration::from_secs(60);
 
 fn few<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
@@ -30,9 +31,10 @@ struct Gaps {
     outsiders: BTreeSet<String>,
     /// For each member that is not fenced, the volumes that it writes to.
     written: BTreeMap<String, BTreeSet<String>>,
-    /// The members with a key on a reserved volume. One preempt there fences them on all volumes.
+    /// The members that are registered on at least one of the domain's volumes that has a reservation. One such registration is
+    /// enough, because a preempt of it fences the member on all volumes of the domain.
     registered: BTreeSet<String>,
-    /// The members that have each key.
+    /// For each reservation key, the members that have registered with it.
     owners: BTreeMap<String, BTreeSet<String>>,
 }
 
@@ -117,7 +119,8 @@ pub(super) fn in_domain(domain: &Domain, pool: &Pool<Disk>, target: &Target<Disk
             continue;
         };
         gaps.note(domain, name, &unit.writers(), &keys);
-        // `keys recover` can restore an older copy of the keys that has `--registrants session`.
+        // A domain with `--fence-on-preempt` sets `--registrants initiator` on its volumes. That setting is stored with the keys,
+        // so it can be lost when `keys recover` restores an older copy of the keys.
         if domain.fence_on_preempt && keys.identity == Identity::Session {
             let what = format!(
                 "volume {name} has lost the setting --registrants initiator, which its fence domain needs"
@@ -174,7 +177,8 @@ pub(super) fn outside(domains: &[Domain], target: &Target<Disk>) -> Option<Findi
     (!volumes.is_empty()).then(|| finding.after(SETUP))
 }
 
-/// Warns about the members whose `fence_ringfence` would be refused. `unable` has the reason for each member.
+/// Warns about the domain members whose fence agent `fence_ringfence` could not make a request to the pool. `unable` has the
+/// reason for each such member.
 pub(super) fn agents(unable: BTreeMap<String, String>) -> Option<Finding> {
     let what = format!("these members cannot fence: {}", with_reasons(unable)?);
     Some(Finding::new("members-cannot-fence", "", Level::Warning, what).advise(

@@ -16,7 +16,8 @@ use super::HealthOps;
 #[derive(Debug)]
 pub(super) struct UnwellVolumes {
     changed: ChangedVolumes,
-    /// The LUNs whose volumes and stores are described again in any case.
+    /// The LUNs whose volumes and stores the next inspection describes even if they have not changed, because they had a problem
+    /// or a job.
     luns: BTreeSet<u16>,
     /// The state of each device that affects its volumes: name, whether present, whether usable, and the reason of a failure.
     devices: Vec<(String, bool, bool, Option<String>)>,
@@ -48,7 +49,8 @@ impl HealthOps {
             )
         };
         let devices: Vec<_> = devices.iter().map(state).collect();
-        // A device has changed, so examine all volumes. The keeper marks them all as changed too, but may not have run yet.
+        // If the state of a device has changed, examine all volumes. The keeper sets the change mark of all volumes in that case
+        // too, but it may not have run yet.
         if devices != known.devices {
             let all = self.pool.volumes_and_stores();
             known.luns.extend(all.iter().map(|volume| volume.lun()));

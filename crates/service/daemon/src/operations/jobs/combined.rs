@@ -20,7 +20,7 @@ use super::{FIRST_LOOK, JobOps, TELL, ended};
 use crate::lookup;
 use crate::operations::lock;
 
-/// Whether this is the ID of a combined job. The others are UUIDs.
+/// Whether `id` is the ID of a combined job. Only those IDs contain a colon, because the IDs of ordinary jobs are UUIDs.
 pub(super) fn is_combined(id: &str) -> bool {
     id.contains(':')
 }
@@ -51,20 +51,22 @@ impl JobOps {
         self.combine(block_on(jobs::known(&self.pool)))
     }
 
-    /// Records the jobs that a command has started for a device, because they may end before the jobs are next listed.
+    /// Records `jobs` as the parts of a combined job that a command has just started for `device`. Otherwise a part that ends
+    /// before the jobs are next listed would be missed.
     pub(in crate::operations) fn note_begun(&self, device: &str, kind: JobKind, jobs: &[Job]) {
         lock(&self.combined).begin(device, kind, jobs);
     }
 
-    /// Whether a request may refer to a combined job. If a volume has this name, only the ID of a combined job selects one.
+    /// Whether a request for the job `choice` of `name` may refer to a combined job of a device or the pool. If a volume is also
+    /// called `name`, the request means the volume's job, unless `choice` is the ID of a combined job.
     fn may_mean_combined(&self, name: &str, choice: JobChoice<'_>) -> bool {
         choice
             .0
             .is_some_and(|word| is_combined(word) || self.pool.volume(name).is_err())
     }
 
-    /// Looks up the volume of a request that matched no combined job. For the name of a device or the pool, the error is "no such
-    /// job".
+    /// Looks up the volume `name`, for a request that matched no combined job. If `name` is instead a device or the pool, the
+    /// error says "no such job" and not "no such volume".
     pub(super) fn volume_of_job(&self, name: &str) -> Result<Arc<Volume<Disk>>, Failure> {
         lookup::volume_or_store(&self.pool, name).map_err(|no_volume| {
             match name == Job::POOL || lookup::device_info(&self.pool, &self.threads, name).is_ok()
@@ -213,7 +215,8 @@ impl JobOps {
             .or(Some(done)))
     }
 
-    /// How the last combined job with this name ended. `None` if the name may be that of a volume.
+    /// Returns the result of the last combined job of the device or pool `name`. Returns `None` if no such job is known, and the
+    /// caller then looks for a job of the volume `name`. Fails if the combined job has not finished.
     pub(super) fn last_combined_end(
         &self,
         name: &str,
@@ -277,7 +280,8 @@ impl JobOps {
             return Ok(end(JobOutcome::Unknown, Some(reason.to_owned())));
         }
         let Some(device) = devices.iter().find(|it| it.name == name) else {
-            // No device has this name. It has left the pool, unless it was renamed before all parts were done.
+            // No device has this name any more. Normally that means that the job has finished and the device has left the pool.
+            // But if one of the jobs in `ids` is unfinished or has failed, the device may only have been renamed.
             let ids = BTreeSet::from_iter(ids.iter().filter_map(|id| id.parse::<Uuid>().ok()));
             let has_part = |record: &VolumeRecord| {
                 let waiting = record.waiting_jobs().map(|it| it.job.uuid);
@@ -303,7 +307,8 @@ impl JobOps {
         };
         Ok(match device.closed {
             Some(DeviceClosed::Emptied) => end(JobOutcome::Done, None),
-            // The jobs of a volume that is not served are not listed.
+            // The device is still being emptied, although none of its jobs is listed. The jobs of a volume that is not served are
+            // not listed, so report such a volume on this device as the reason for a stall.
             Some(DeviceClosed::Emptying) => {
                 self.pool.volumes_and_stores().iter().find_map(|volume| {
                     let (fault, record) = (volume.fault()?, volume.record());

@@ -43,9 +43,9 @@ impl KeyOps {
         present(volume, from, inspection)
     }
 
-    /// Recovers the keys of `volume` from the copy on the device `from`. Guests are told that reservation information was lost,
-    /// until the condition in `until` is met. With `None`, the lost state is cleared at once. `proof` is the token that
-    /// `keys_recover_show` returned.
+    /// Recovers the keys of `volume` from the copy on the device `from`. Guests are then told that reservation information was
+    /// lost, until the condition in `until` is met. If `until` is `None`, that state is cleared at once. `proof` is the token
+    /// that `keys_recover_show` returned, which identifies the copy that the operator has seen.
     pub(in crate::operations) fn keys_recover(
         &self,
         volume: &str,
@@ -60,7 +60,8 @@ impl KeyOps {
         let _acting = self.audit.acting(volume, operator);
         let (pool, owned, device) = (Arc::clone(&self.pool), volume.to_owned(), from.to_owned());
         held.withdraw()?;
-        // With `None`, the lost state is cleared below. Use `Replaced`, so that it cannot end by itself before that.
+        // If `until` is `None`, `end_lost_information` below clears the state "reservation information lost". Use `Replaced`
+        // until then, so that a guest's registration cannot end that state earlier.
         let lost_until = match until {
             Some(LostUntil::Registered) => reservation::LostUntil::Registered,
             Some(LostUntil::Replaced) | None => reservation::LostUntil::Replaced,

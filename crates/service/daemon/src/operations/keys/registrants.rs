@@ -1,4 +1,5 @@
-//! Whether a volume's registrants are sessions or initiators. The setting is stored and changed with its keys.
+//! The setting `--registrants` of a volume: whether a registration belongs to one session, or to all sessions of an initiator.
+//! The setting is stored with the volume's keys.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! `pool set --dirty-limit`.
+//! `pool set --dirty-limit`: how much data the region logs may list as dirty. The copies of that data have to be compared after a
+//! crash.
 
 use std::sync::Arc;
 
@@ -22,7 +23,8 @@ pub(in crate::operations) struct DirtyLimit {
 }
 
 impl DirtyLimit {
-    /// Refuses a limit that is out of range. A missing one is 8 GiB.
+    /// Validates the dirty limit of a request or backup, and refuses one that is out of range. If `bytes` is `None`, the limit is
+    /// 8 GiB.
     pub(in crate::operations) fn read(
         bytes: Option<u64>,
         is_unlimited: bool,

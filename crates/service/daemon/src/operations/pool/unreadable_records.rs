@@ -22,7 +22,8 @@ api::handles! { Operations (self, operator, sink):
     PoolDiscardRecord { record } => self.whole_pool.discard_record(&record, operator),
 }
 
-/// A record, which is stored in documents of one kind.
+/// A kind of record in the pool, such as the target ports, that `pool discard-record` can discard if it is unreadable. It is
+/// stored in the pool's documents of the kind `kind`.
 struct Record {
     /// What operators call it.
     name: &'static str,

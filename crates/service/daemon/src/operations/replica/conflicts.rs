@@ -1,4 +1,5 @@
-//! Acts on a promotion of the other site that became known late, or that was undone.
+//! Handles conflicts, in which both sites have served a replica group. This site may learn late that the other site was promoted,
+//! or the other site may have become a replica again since.
 
 use api::failure::{Code, Failure};
 use replication::{Group, SiteRole};
@@ -6,8 +7,8 @@ use replication::{Group, SiteRole};
 use super::ReplicaOps;
 
 impl ReplicaOps {
-    /// Asks the other site whether the group's conflict still exists. If the site does not answer, the conflict is assumed to
-    /// exist.
+    /// If both sites have served the group, asks the other site whether it has become a replica again since. If that site does
+    /// not answer, the conflict is assumed to remain.
     pub(super) fn ask_about_conflict(&self, group: &Group) {
         if group.rival.is_none() && group.role != SiteRole::Superseded {
             return;
@@ -21,8 +22,9 @@ impl ReplicaOps {
         }
     }
 
-    /// Handles groups that were served at startup before the other site had answered. If that site turns out to have been
-    /// promoted, this site stops serving the group. If guests have written to the group, it first waits until none is logged in.
+    /// Handles the groups that this site began to serve at startup without an answer from the other site. If a later answer shows
+    /// that the other site was promoted, this site stops serving the group. If guests have written to the group here, it stops
+    /// only once none of them is logged in.
     pub(super) fn follow_late_answers(&self) {
         for group in self.replicator.groups() {
             if group.role == SiteRole::Primary

@@ -30,7 +30,8 @@ fn lack(lack: replication::Lack) -> Lack {
     }
 }
 
-/// Returns a warning for each site and replica group of a backup. A restore does not create them, so the warning says how to.
+/// Returns a warning for each site and replica group in a backup. A restore does not create sites or groups, so each warning has
+/// the command that creates one.
 pub(in crate::operations) fn left_out(backup: &Backup) -> impl Iterator<Item = String> {
     let sites = backup.sites.iter().map(|site| {
         let add = advice::command!("site add {}", site.name)

@@ -158,8 +158,9 @@ impl SiteOps {
                     .is_empty();
                 return pool.set_needed(Feature::Replicas, has_groups).await;
             };
-            // Only additions must leave the configuration's reserved space free. A new address of a known site may use that
-            // space, because replication would stop without it.
+            // Refuse a change that adds a site or an invitation if it would use the space that the pool's configuration keeps in
+            // reserve. Other changes may use the reserve. For example, replication would stop if the new address of a known site
+            // could not be stored.
             if is_addition {
                 documents::check_room(&pool).await?;
             }

@@ -1,4 +1,4 @@
-//! A drill: clones of a recovery point, which guests can use while replication continues.
+//! `replica test`: a *drill* creates clones of a recovery point, so that guests can test them while replication continues.
 
 use std::collections::BTreeMap;
 
@@ -17,9 +17,9 @@ use crate::operations::Operations;
 use crate::operations::access::names::check_new;
 use crate::operations::volume::{Content, with_prefixes};
 
-/// The label of a clone. Its value is the name of the group.
+/// The key of the volume label that marks a clone as belonging to a drill. The label's value is the name of the replica group.
 const LABEL: &str = "ringfence/drill";
-/// The end of a clone's name. A clone that was given another name no longer belongs to the drill.
+/// The suffix in the name of a drill's clone. A clone that is renamed to a name without it no longer belongs to the drill.
 const SUFFIX: &str = "-test";
 const FULL_COPY: &str = "the clone of a thick replica is a full copy of its data";
 
@@ -52,7 +52,8 @@ impl ReplicaOps {
 
     fn clones_of(&self, group: &Group) -> Vec<String> {
         let mut clones = self.drills().remove(&group.name).unwrap_or_default();
-        // Exclude volumes that belong to a group. Their labels come from the other site, so they may have the drill's label too.
+        // Exclude volumes that are in a replica group. Their labels are copied from the other site, so they may have the drill's
+        // label without being clones of a drill here.
         let groups = self.replicator.groups();
         clones.retain(|name| {
             lookup::volume(&self.pool, name).is_ok_and(|volume| {
@@ -102,7 +103,8 @@ impl ReplicaOps {
             let new = VolumeCreate {
                 name: format!("{:.58}{SUFFIX}", record.name),
                 thin: Some(true),
-                // Missing copies are acceptable, because the volumes of a drill are deleted afterwards.
+                // Allow a clone with fewer copies while a disk or server is down. That is acceptable, because the clones are
+                // deleted after the drill.
                 allow_degraded: true,
                 shape: Shape {
                     mirrors: Some(snapshots::thin_copies(&self.pool, &record.name).unwrap_or(1)),

@@ -1,5 +1,6 @@
-//! Checks in advance whether a switch or a promotion would work. This covers the forecasts that health reports, the connection
-//! back from the other site, and the space that clones need there.
+//! Checks in advance whether a switch of sites or a promotion would work. A periodic *forecast* finds what this site lacks to
+//! serve a group, and health reports that. Before a switch, this file also tests that the other site can connect to this one. It
+//! also warns if clones need more space as replicas.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -47,7 +48,8 @@ impl ReplicaOps {
         })
     }
 
-    /// Plans a switch with the other site. Returns the warnings.
+    /// Checks with both sites that the group could be switched to the other site. Returns warnings about what that site lacks,
+    /// and about volumes that would stay here.
     pub(super) fn plan_switch(&self, group: &Group) -> Result<Vec<String>, Failure> {
         group.check_primary().map_err(super::failure)?;
         let (name, client) = (group.name.clone(), self.client(&group.name, &group.site)?);
@@ -85,7 +87,8 @@ impl ReplicaOps {
             holders.any(|it| it.member == **member && !it.certificates.is_empty())
         };
         let lacking = Vec::from_iter(domain.members.keys().filter(|it| !has_one(it)));
-        // Do not warn if the operator uses an external CA. The pool then does not know which members have a certificate.
+        // Do not warn if the daemon was started with its own TLS files, which `can_ask_servers` shows. The operator then uses an
+        // external CA, and the pool does not know which members have a certificate.
         let first = lacking
             .first()
             .filter(|_| !self.domains.can_ask_servers())?;
@@ -106,7 +109,7 @@ impl ReplicaOps {
                 let Some(thin) = record.thin.filter(|_| !counted.contains(&record.uuid)) else {
                     continue;
                 };
-                // Health reports a family whose tables cannot be read.
+                // Skip a family of thin volumes whose tables cannot be read. The health check reports that problem.
                 let Ok(family) = thin::map(&pool).usage(thin.branch).await else {
                     continue;
                 };
@@ -141,8 +144,8 @@ impl Peer for WithWayBack {
     }
 }
 
-/// Tests whether this site can call the site that plans a switch. A failure is only a note, because a site that never receives
-/// data needs no open port.
+/// Tests whether this site can connect to `site`, which plans to hand a group over to it. A failure is reported only as a note
+/// and does not block the switch, because `site` needs an open port only if it is to receive data later.
 pub(super) async fn test_way_back(
     client: &sites::Client,
     site: &str,

@@ -17,7 +17,7 @@ use super::{ReplicaOps, failure};
 use crate::lookup;
 use crate::operations::Operations;
 
-/// The period of a new group, in seconds.
+/// The default time between two recovery points of a new group, in seconds.
 const DEFAULT_PERIOD_S: u64 = 300;
 
 api::handles! { Operations (self, operator, sink):
@@ -155,7 +155,8 @@ impl ReplicaOps {
             pause: wanted.pause,
             drop_points: drops_points,
         };
-        // Run all steps that can be refused before a transfer is interrupted or a setting is stored.
+        // First run all steps that can be refused. `set` below may interrupt a running transfer, and stores the settings, so a
+        // refusal must come before it.
         let planned = self
             .replicator
             .plan_change(&group, &change)
@@ -167,7 +168,8 @@ impl ReplicaOps {
             .map(|it| it.record())
         {
             if wanted.mirrors > Some(record.plexes.len().max(record.queued_copies())) {
-                // Do not queue this job, because the volume's running job may already be adding the copy.
+                // Pass `may_wait = false`, so that the job is refused and not queued if the volume already has a job. That
+                // running job may already be adding the copy.
                 self.volumes.submit(
                     &record.name,
                     CommandKind::AddCopy,
@@ -221,7 +223,8 @@ impl ReplicaOps {
             group,
             by: operator.clone(),
         });
-        // If no site is left, an empty edit clears the pool's replication feature flag once the last group is gone.
+        // If the pool has no paired site, make an empty edit of the document of sites. As a side effect, `edit` clears the pool's
+        // feature flag for replication if the last group is gone.
         if self.sites.known().is_none() {
             self.sites.edit(|_| Ok(()))
         } else {

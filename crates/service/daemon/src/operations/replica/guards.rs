@@ -1,4 +1,5 @@
-//! Keeps other commands from changing what belongs to replication.
+//! Checks that keep ordinary commands from changing or deleting what replication needs: replicas, recovery points and replicated
+//! fence domains.
 
 use api::failure::{Code, Failure};
 use disks::disk::Disk;
@@ -45,7 +46,8 @@ impl ReplicaOps {
     ) -> Result<(), Failure> {
         let groups = self.replicator.groups();
         let points = Vec::from_iter(groups.iter().flat_map(|it| &it.points));
-        // Check the prefix too, because a point that is being created is not listed in its group yet.
+        // Also treat every name that starts with `replica-` as a recovery point, because a point that is being created is not
+        // listed in its group yet.
         let is_point =
             |name: &str| name.starts_with("replica-") || points.iter().any(|it| it.name == name);
         for volume in volumes {
@@ -68,7 +70,8 @@ impl ReplicaOps {
         Ok(())
     }
 
-    /// Refuses a snapshot that belongs to a replica group's last recovery point, because a promotion would serve that point.
+    /// Refuses to delete a snapshot that belongs to the last recovery point of a group that this site receives. A promotion would
+    /// need that point to serve the group.
     pub(in crate::operations) fn check_not_last_point(
         &self,
         volumes: &[String],
@@ -95,8 +98,8 @@ impl ReplicaOps {
     }
 
     /// Prepares the deletion of a volume, and refuses if it is a replica that its group needs. A replica that has left its group
-    /// is removed from the older recovery points. A replica that is lost, or that is to become thin, may be deleted with `force`.
-    /// The next recovery point then creates it again.
+    /// is removed from the older recovery points. With `force`, a replica may be deleted if its data is lost, or if it is thick
+    /// and the group now asks for thin replicas. The next recovery point then creates it again.
     pub(in crate::operations) fn prepare_deletion(
         &self,
         name: &str,
@@ -109,7 +112,8 @@ impl ReplicaOps {
         let (record, owned) = (volume.record(), name.to_owned());
         let group = self.group_with(&record).and_then(|it| self.group(&it).ok());
         if record.replica.is_none() {
-            // Only log a failure here. It must be possible to delete volumes even when the pool's configuration is full.
+            // Tell the volume's replica group that the volume is being deleted. If that cannot be stored, only log the failure,
+            // because it must be possible to delete volumes even when the pool's configuration is full.
             if let Some(group) = group
                 && let Err(failure) =
                     self.replicate(async move |it| it.note_deletion(&group.name, &owned).await)
@@ -186,7 +190,7 @@ impl ReplicaOps {
             .map(|it| it.domain.name.clone())
     }
 
-    /// Refuses to delete the domain of a group.
+    /// Refuses to delete a fence domain that a replica group replicates.
     pub(in crate::operations) fn check_not_replicated(&self, domain: &str) -> Result<(), Failure> {
         let Some(uuid) = self.domains.named(domain).map(|it| it.domain().uuid) else {
             return Ok(());

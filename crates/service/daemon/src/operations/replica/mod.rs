@@ -125,7 +125,7 @@ impl ReplicaOps {
         self.replicator.group(name).map_err(failure)
     }
 
-    /// Reads the sites and the groups of the pool. Health reports a failure.
+    /// Reloads the paired sites and the replica groups from the pool. A failure is not returned, but stored for the health check.
     fn refresh(&self) {
         let read = self
             .sites

@@ -183,8 +183,8 @@ impl ReplicaOps {
             addresses,
             quota_bytes: wanted.quota_bytes.filter(|it| *it > 0),
         };
-        // Store a placeholder invitation, which also stores this site's TLS key. The key must be durable before the other site
-        // learns it.
+        // Store an invitation that is never handed out, as a placeholder. Its only purpose is that `invite` also stores this
+        // site's TLS key. The key must be durable before the other site learns its fingerprint.
         let (placeholder, known) = self.invite(
             wanted.listen.as_deref(),
             Invited {
@@ -201,7 +201,8 @@ impl ReplicaOps {
             known.directory.clone().insert(&name, site.clone())?;
             let addresses = match known.directory.listen {
                 None => checked_addresses(&wanted.advertise, DEFAULT_SITE_PORT)?,
-                // Send the wildcard address. The other site knows best which address of this server it can reach.
+                // This site listens on all addresses, so send the wildcard address as it is. The other site fills in the host,
+                // because it knows best which address of this server it can reach.
                 Some(any)
                     if any.ip().is_unspecified()
                         && wanted.advertise.is_empty()
@@ -232,7 +233,8 @@ impl ReplicaOps {
                 .edit(|directory| directory.insert(&name, site.clone()))
         });
         match paired {
-            // The other site may have completed the pairing. Keep the placeholder, so that the next attempt uses the same key.
+            // The outcome is unknown, so the other site may have completed the pairing. Keep the placeholder invitation, because
+            // it keeps this site's TLS key in the pool. The next attempt then uses the same key.
             Err(failure) if failure.kind == FailureKind::Failed => return Err(failure),
             paired => {
                 self.withdraw(&placeholder, paired.is_err());

@@ -1,4 +1,5 @@
-//! The commands that send a group now, or change which site serves it.
+//! The commands `replica sync`, `switch`, `promote` and `rejoin`. The first sends a recovery point now, and the others change
+//! which site serves a replica group.
 
 use std::cell::Cell;
 use std::sync::{Arc, mpsc};
@@ -22,7 +23,7 @@ use crate::operations::{Operations, progress};
 const ASK_PATIENCE: Duration = Duration::from_secs(10);
 const ASK_PAUSE: Duration = Duration::from_millis(250);
 
-/// The command for which a point is sent.
+/// The command for which a recovery point is sent: `replica sync` or `replica switch`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
     Sync { compare: bool },
@@ -282,7 +283,8 @@ impl ReplicaOps {
             .into_iter()
             .filter(|it| it.role == SiteRole::Primary)
         {
-            // A volume that cannot be served has no data to close.
+            // Ignore errors of `close_data`. It fails only for a volume that is not served, and guests cannot use that one
+            // anyway.
             let closed = Vec::from_iter(
                 self.replicator
                     .volumes(&group)
@@ -310,7 +312,8 @@ impl ReplicaOps {
                     }
                     reactor::sleep(ASK_PATIENCE / 10).await;
                 }
-                // If the other site was promoted, keep guest I/O blocked until the group is durably marked as superseded.
+                // If the other site was promoted, keep guest I/O blocked until this site has durably recorded that it no longer
+                // serves the group (the role `Superseded`).
                 while let Err(error) = replicator.close_if_outdated(name).await {
                     if !replicator
                         .group(name)

@@ -18,13 +18,14 @@ use super::ReplicaOps;
 
 /// How often the task checks which groups are due.
 const LOOK: Duration = Duration::from_secs(1);
-/// How often it checks in a pool that has no paired site.
+/// How often the task checks for due groups if the pool has no paired site.
 const IDLE_LOOK: Duration = Duration::from_secs(10);
 /// The pause after the first failure, and the longest pause. The pause doubles with each failure.
 const RETRY: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
 /// How often old recovery points are removed while this site creates no new ones for a group.
 const UPKEEP: Duration = Duration::from_secs(60);
-/// How often the other site is asked during a conflict, or while no site is known to serve.
+/// How often this site asks the other site for its role. It does so while both sites have served the group (a conflict), or while
+/// neither site is known to serve it.
 const ASK_AGAIN: Duration = Duration::from_secs(5);
 /// The most groups that the schedule sends to one site at a time.
 const AT_ONCE: usize = 16;
@@ -57,7 +58,7 @@ impl Attempt {
     }
 
     fn is_due(&self, group: &Group, seeks_primary: bool, now: Instant, now_ms: i64) -> bool {
-        // After a start or a change of the role, the other site is asked at once.
+        // An attempt is due at once if none has ended since the daemon started, or since the group's role or epoch changed.
         let Some(ended) = self.ended_in(group) else {
             return true;
         };
@@ -113,18 +114,21 @@ impl Drop for Turn {
 }
 
 impl Turn {
-    /// Notes the result of a transfer.
+    /// Records the result of an attempt to send the group, and returns it. This sets the pause before the next attempt. It logs
+    /// an event for the first failure, and for the first success after failures.
     pub(super) fn note(&self, result: Result<(), Failure>) -> Result<(), Failure> {
         let (Turn { ops, group, begun }, failure) = (self, result.as_ref().err());
-        // Record the attempt under the group's current role, unless it began as a replica. A replica's step sends nothing, so it
-        // must not count as an attempt in a new role.
+        // The group's role may have changed during the attempt. Record the attempt under the new role, unless this site was the
+        // replica when the attempt began. An attempt as a replica sends nothing, so it must not delay the first attempt in the
+        // new role.
         let now = match ops.group(&group.name) {
             Ok(now) if group.role != SiteRole::Replica => now,
             _ => Arc::clone(group),
         };
         let mut attempts = ops.attempts.0.lock();
         let attempt = attempts.entry(group.uuid).or_default();
-        // The command that has interrupted this transfer may have noted its own result already.
+        // If a command has interrupted this transfer, that command may have recorded its own, newer result already. Do not
+        // overwrite it.
         if failure.is_some_and(|it| it.code == Code::TryAgain)
             && attempt.ended_in(&now).is_some_and(|ended| ended > *begun)
         {
@@ -170,7 +174,8 @@ impl Turn {
         };
         if ops.seeks_primary(&self.group) {
             let name = self.group.name.clone();
-            // Ignore errors. A primary needs no open port, so it may be unreachable.
+            // Ask the other site whether it serves the group, and ignore errors. A primary needs no open port, so it may be
+            // unreachable although nothing is wrong.
             let _ = ops.client(&name, &self.group.site).and_then(|client| {
                 ops.replicate(async move |it| it.ask_who_serves(&name, &client).await)
             });
@@ -195,7 +200,7 @@ impl ReplicaOps {
         }
     }
 
-    /// Whether this site is the replica, and does not know that the other one serves.
+    /// Whether this site has the replica of `group`, and has no confirmation that the other site serves the group.
     fn seeks_primary(&self, group: &Group) -> bool {
         group.role == SiteRole::Replica
             && self.replicator.activity(&group.name).other_is_replica != Some(false)
@@ -234,7 +239,8 @@ impl ReplicaOps {
         ))
     }
 
-    /// Ends the pauses after failures, because their cause may be gone.
+    /// Makes every group whose last attempt failed due at once, instead of after its retry pause. Call this after a change that
+    /// may have removed the cause of the failure.
     pub(super) fn retry_now(&self) {
         for attempt in self.attempts.0.lock().values_mut() {
             attempt.is_outdated = attempt.running > 0;
@@ -249,7 +255,8 @@ impl ReplicaOps {
         let this = Arc::clone(self);
         self.timer
             .add(Task::Replicas, Next::After(Duration::ZERO), move |_| {
-                // The lock is refused during an import or an export, and those reload the sites and groups themselves.
+                // Skip this round during an import or an export of the pool, when the lock is refused. Those commands reload the
+                // sites and groups themselves.
                 let Ok(_pool) = this.locks.shared() else {
                     return Next::After(LOOK);
                 };
@@ -275,7 +282,7 @@ impl ReplicaOps {
         self.follow_port();
     }
 
-    /// Closes the port, and lets the transfers end.
+    /// Closes the port for other sites, and tells the running transfers to end. It does not wait for them.
     pub(in crate::operations) fn stop(&self) {
         self.sites.follow_port(None);
         let replicator = Arc::clone(&self.replicator);

@@ -1,4 +1,5 @@
-//! What the replicator needs of the daemon.
+//! Implements the trait [`Services`], through which the crate `replication` uses the daemon's fence domains, logical units and
+//! event log.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -15,7 +15,8 @@ const WEEK_S: u64 = 7 * DAY_S;
 const SHORTEST_S: u64 = 2 * 3600;
 const EPOCH: Date = date(1970, 1, 1);
 
-/// The calendar that a request asks for, or `None` if its periods simply count from 1970 in UTC.
+/// Returns the calendar that a request asks for: the time of day, time zone and months that align the schedule's periods. Returns
+/// `None` if the periods are simply counted from 1970 in UTC.
 pub(super) fn of(new: &NewSchedule, period: Period) -> Result<Option<Calendar>, String> {
     let months = match period {
         Period::Months(months) => NonZeroU16::new(months),
@@ -77,7 +78,7 @@ pub(super) fn trouble(calendar: &Calendar) -> Option<String> {
     })
 }
 
-/// The numbered periods of a schedule with a calendar.
+/// Converts between times and period numbers, for a schedule with a calendar. Period 0 begins in January 1970.
 pub(super) struct Periods<'a> {
     calendar: &'a Calendar,
     every_s: i64,
@@ -119,7 +120,8 @@ impl<'a> Periods<'a> {
 
     /// The number of the period that `time` is in.
     pub(super) fn containing(&self, time: Timestamp) -> i64 {
-        // The estimate is off by a few periods at most.
+        // Start with an estimate that ignores the calendar's details. It is off by a few periods at most, and the loops below
+        // correct it.
         let mut period = match self.calendar.months {
             Some(months) => {
                 (i64::from(self.zone.to_datetime(time).year()) - 1970) * 12

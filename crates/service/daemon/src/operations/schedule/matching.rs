@@ -16,7 +16,8 @@ use volume_manager::VolumeRecord;
 use super::ScheduleOps;
 use super::rules::Stored;
 
-/// How long one attempt waits for commands that change its volumes. Most are short, but a volume may grow for hours.
+/// How long one run of a schedule waits in total for other commands that are changing its volumes. Most commands are short, but
+/// growing a volume may take hours.
 const PATIENCE: Duration = Duration::from_secs(3);
 const LOOK: Duration = Duration::from_millis(50);
 
@@ -47,7 +48,8 @@ impl ScheduleOps {
         groups.into_values().collect()
     }
 
-    /// Takes the snapshots of this period, and deletes the oldest. It fails if it has added any volume to `skipped`.
+    /// Takes this period's snapshots of all matching volumes, and deletes the expired snapshots. Volumes for which that fails are
+    /// added to `skipped`, and the function then returns an error.
     pub(super) fn take_matching(
         &self,
         name: &str,
@@ -58,7 +60,8 @@ impl ScheduleOps {
     ) -> Result<(), Failure> {
         let (mut reasons, mut patience) = (BTreeMap::new(), PATIENCE);
         for volumes in self.matching_groups(matching) {
-            // Thousands of volumes take long. The schedule may be changed or removed meanwhile.
+            // Check before each group that the schedule still exists unchanged, because this loop takes long with thousands of
+            // volumes.
             if self.timer.has_stopped() || !self.is_unchanged(name, stored)? {
                 return Ok(());
             }
@@ -66,7 +69,7 @@ impl ScheduleOps {
                 reasons.extend(volumes.into_iter().map(|it| (it, failure.message.clone())));
             }
         }
-        // A volume that was deleted meanwhile has not failed.
+        // Do not report a failure for a volume that was deleted during this run.
         reasons.retain(|volume, _| self.pool.own_volume(volume).is_ok());
         skipped.extend(reasons.keys().cloned());
         match reasons.first_key_value() {
@@ -98,7 +101,8 @@ impl ScheduleOps {
         // Delete old snapshots first. A volume may be at its limit of snapshots, and `keep` may have been lowered to make room.
         self.expire(name, stored.keep, volumes)?;
         self.take(name, stored, volumes, now)?;
-        // `keep` may have been raised while the snapshot was taken.
+        // Delete the expired snapshots only if the schedule is unchanged. An operator may have raised `keep` while the snapshot
+        // was being taken.
         match self.is_unchanged(name, stored)? {
             true => self.expire(name, stored.keep, volumes),
             false => Ok(()),

@@ -179,8 +179,9 @@ impl ScheduleOps {
         }
         let body =
             serde_json::to_vec(&schedules).map_err(|error| Failure::failed(error.to_string()))?;
-        // Tenants may add schedules only while the document is at most half full. The other half is for the provider's schedules,
-        // and for the timestamps that each schedule records.
+        // All schedules must fit into one document of the pool. Tenants may add schedules only while that is at most half full.
+        // The other half is for the schedules that belong to no tenant, and for the time of its last run that each schedule adds
+        // later.
         if body.len() > MAX_DOCUMENT_BYTES / 2 && count_of_tenants(&schedules) > tenants_before {
             return Err(
                 Failure::refused("the pool has no room for more schedules of tenants")
@@ -194,7 +195,8 @@ impl ScheduleOps {
         Ok(result)
     }
 
-    /// The names of the volumes or of the domain. What was deleted is left out.
+    /// Returns the names of a schedule's volumes, or the name of its fence domain. Volumes and domains that were deleted are left
+    /// out.
     fn names_of(&self, subject: &Subject) -> (Vec<String>, Option<String>) {
         match subject {
             Subject::Volumes(uuids) => {
@@ -224,7 +226,7 @@ impl ScheduleOps {
         lookup::volume(&self.pool, volume).is_ok_and(|it| it.record().replica.is_some())
     }
 
-    /// The name of a schedule's domain, while that is at another site.
+    /// Returns the name of a schedule's fence domain if that domain is replicated, and another site serves it now.
     fn absent_domain(&self, subject: &Subject) -> Option<String> {
         match subject {
             Subject::Domain(uuid) => self.replicas.absent_domain(*uuid),

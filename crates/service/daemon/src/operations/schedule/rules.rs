@@ -85,9 +85,9 @@ impl Stored {
         done.next(now)
     }
 
-    /// Whether an interrupted attempt has already taken this period's snapshot. `snapshots` are a volume's good snapshots, oldest
-    /// first, with their times in milliseconds. Only the schedule's newest snapshot counts, because older ones can have times in
-    /// this period after the clock was set back.
+    /// Whether this period's snapshot exists already, because an interrupted attempt has taken it. `snapshots` are the names and
+    /// times (in milliseconds) of a volume's snapshots that are not lost, oldest first. Only the schedule's newest snapshot is
+    /// checked, because after the clock was set back, an older one can have a time in this period too.
     pub(super) fn is_taken<'a>(
         &self,
         schedule: &str,
@@ -139,8 +139,9 @@ pub(super) fn is_own(schedule: &str, snapshot: &str) -> bool {
         })
 }
 
-/// Returns the snapshots of a volume that the schedule should delete. `snapshots` are ordered oldest first, each with whether it
-/// is good. Lost snapshots are counted separately, so that they never cause a good one to be deleted.
+/// Returns the snapshots of a volume that the schedule should delete. `snapshots` are ordered oldest first. Each has a flag that
+/// is false if the snapshot is lost, which means that its data can no longer be read. Lost snapshots are counted separately, so
+/// that they never cause a good one to be deleted.
 pub(super) fn expired<'a>(
     schedule: &str,
     keep: u16,

@@ -24,7 +24,8 @@ const RETRY: Duration = Duration::from_secs(60);
 /// The last attempt of a schedule, if it failed.
 pub(super) struct Failed {
     pub(super) reason: String,
-    /// The matching volumes for which it failed. The others have their snapshots.
+    /// For a schedule that selects volumes by prefix or label: the volumes whose snapshot failed. The other volumes got their
+    /// snapshots.
     pub(super) skipped: Vec<String>,
     retry: Instant,
 }
@@ -75,7 +76,7 @@ impl ScheduleOps {
         if !is_due || self.timer.has_stopped() {
             return;
         }
-        // It may have been changed or removed while the schedules before it ran.
+        // The schedule may have been changed or removed while the other schedules of this round ran.
         if !self.is_unchanged(name, stored).unwrap_or(false) {
             return;
         }
@@ -107,7 +108,8 @@ impl ScheduleOps {
                     })
             }
             Err(failure) => {
-                // A volume that is skipped must not delay the next snapshots of the others.
+                // Choose when to retry. If only some volumes were skipped, retry at the start of the next period at the latest,
+                // so that the next snapshots of the other volumes are not delayed.
                 let wait = match skipped.is_empty() {
                     true => Duration::from_secs(stored.every_s.get().into()),
                     false => {
@@ -245,7 +247,8 @@ impl ScheduleOps {
                 keep,
                 record.snapshots.iter().map(|it| (&*it.name, it.is_good())),
             ) {
-                // Keep a snapshot that a view, a clone, a hold or a backup needs. A later period deletes it.
+                // Keep an expired snapshot if a view or a clone reads from it, if an operator has put a hold on it, or if the
+                // next incremental backup builds on it. A later run deletes it when it is no longer needed.
                 if record.snapshot(snapshot).is_some_and(|it| {
                     !it.readers.is_empty() || it.held || it.last_sent && it.is_good()
                 }) {

@@ -1,8 +1,9 @@
-//! The three documents of the pool that hold the schedules.
+//! Stores the snapshot schedules in three documents of the pool.
 //!
-//! An older version rewrites the first document after each snapshot, and drops the fields that it does not know. So the calendars
-//! are in a second document, which it does not touch. While an older version is active, it runs such a schedule by its period
-//! alone. An older version cannot parse schedules for matching volumes at all, so those are in a third document.
+//! The first document has the schedules for named volumes and domains. An older version rewrites it after each snapshot, and
+//! drops the fields that it does not know. So the calendars (time of day, time zone and months) are in a second document, which
+//! an older version does not touch. While an older version is active, it ignores the calendar and uses only the length of the
+//! period. An older version cannot parse schedules that select volumes by prefix or label, so those are in a third document.
 
 use std::num::NonZeroU32;
 
@@ -18,7 +19,7 @@ use volume_manager::{Feature, Pool};
 use super::rules::{Schedules, Stored};
 use crate::explain::explain;
 
-/// Each document with its name. All have the same kind.
+/// The kind and the name of one of the three documents. All three have the kind `schedules`.
 type Document<T> = (DocumentKind<T>, &'static str);
 const SCHEDULES: Document<Schedules> = (
     DocumentKind::new("schedules").removed_when(Schedules::is_empty),
@@ -30,7 +31,8 @@ const CALENDARS: Document<Vec<Entry>> = (
     "calendars",
 );
 
-/// The calendar of a schedule. It no longer applies if an older server has replaced the schedule or changed its period.
+/// The stored calendar of a schedule. `created` and `every_s` must still match the schedule. Otherwise a server with an older
+/// version has replaced the schedule or changed its period, and the calendar no longer applies.
 #[derive(Clone, Serialize, Deserialize)]
 struct Entry {
     schedule: String,

@@ -1,7 +1,8 @@
-//! Reading the data of snapshots. The reads of one `snapshot send` are a job.
+//! Serves the requests that read the data of snapshots. All reads of one `snapshot send` command, a *send*, are shown and
+//! controlled as one job.
 //!
-//! Each read request carries the client's progress. So the daemon stores nothing, and after a restart the first read creates the
-//! job again.
+//! Each read request carries the client's progress. So the daemon stores nothing about a send, and after a restart the first read
+//! creates the job again.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
@@ -28,12 +29,12 @@ use crate::operations::{Operations, progress};
 
 /// How many sends of one volume run at a time.
 const SENDS_MAX: usize = 64;
-/// How long a cancelled send is remembered, so that its client does not begin it again.
+/// How long a cancelled send is remembered. During this time its client's reads fail, instead of creating the job again.
 const CANCELLED_FOR: Duration = Duration::from_secs(600);
 /// How long a failed send is remembered.
 const FAILED_FOR: Duration = Duration::from_secs(5);
 
-/// One send. Each read in flight holds a reference.
+/// The state of one `snapshot send` command. Each of its reads in flight holds a reference to this state.
 struct Sending {
     job: Job,
     was_used: AtomicBool,
@@ -86,8 +87,8 @@ impl Sends {
         Ok(send)
     }
 
-    /// Removes a send when its job ends or its client stops reading. In the second case no event is logged, because the client
-    /// may only be blocked on writing its output.
+    /// Waits until the job of a send ends or its client stops reading, and then removes the send. No event is logged if the
+    /// client has stopped reading, because it may only be blocked on writing its output, and may continue later.
     async fn watch(&self, key: Key, send: Arc<Sending>) {
         let silent = async {
             // More than two references mean that a read is in flight. The map and this task hold the other two.

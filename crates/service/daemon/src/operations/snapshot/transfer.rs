@@ -24,7 +24,7 @@ use crate::lookup;
 use crate::operations::volume::{Content, with_prefixes};
 use crate::operations::{Operations, progress};
 
-/// How long the request that aborts a transfer waits until it is undone.
+/// How long `TransferAbort` waits until the pool has undone the writes of the aborted transfer.
 const UNDO_PATIENCE: Duration = Duration::from_secs(10);
 
 api::handles! { Operations (self, operator, sink):
@@ -216,15 +216,15 @@ impl SnapshotOps {
                 "a request can have at most {TRANSFER_PARTS} parts, with {TRANSFER_BYTES} bytes of data together"
             )));
         }
-        // A volume that does not exist is reported by the write.
+        // If the volume does not exist, use a capacity of 0 here. The write below then returns the proper error.
         let capacity_bytes = self
             .pool
             .volume(&volume)
             .map_or(0, |it| it.capacity_bytes());
         let writes = parts.iter().map(|part| decode(part, capacity_bytes));
         let writes = writes.collect::<Result<Vec<_>, _>>()?;
-        // Take the pool lock only briefly, so that a paused write does not block an export. An export waits for these writes in
-        // flight as it does for a guest's.
+        // Only check that the pool is not being imported or exported, and release the lock at once. A write of a paused job would
+        // otherwise block an export. An export waits for these writes in flight, as it does for a guest's writes.
         drop(self.locks.shared()?);
         let (pool, name) = (Arc::clone(&self.pool), volume.clone());
         let write = move |client_gone: progress::ClientGone| async move {
@@ -248,8 +248,8 @@ impl SnapshotOps {
         data_bytes: Option<u64>,
         changes: Option<(u64, Vec<u64>)>,
     ) -> Result<Transfer, Failure> {
-        // Take the volume's lock. A request that finishes the transfer may still be running, although its client has
-        // disconnected.
+        // Take the volume's change lock, to wait for an earlier `TransferFinish` request. That request may still be running,
+        // although its client has disconnected and now tries to resume.
         let _changing = self.locks.change_volumes([&*volume])?;
         let (pool, name) = (Arc::clone(&self.pool), volume.clone());
         let resume = move || async move {
@@ -274,7 +274,7 @@ impl SnapshotOps {
                 Err(Failure::not_found(error.to_string()))
             }
             Err(error) => Err(match explain(&error) {
-                // After a failover, the volume's devices may not be back yet.
+                // Tell the client to try again, because after a failover the volume's devices may not be back yet.
                 failure if failure.kind == FailureKind::Failed => failure.with_code(Code::TryAgain),
                 failure => failure,
             }),

@@ -1,4 +1,4 @@
-//! When the pool's schedule verifies which volume, snapshot store and slab.
+//! Computes when each volume, snapshot store and slab is due under the pool's verification schedule (`pool set --verify-every`).
 //!
 //! The first verification of each falls at a point in the period that is derived from its UUID. So the verifications are spread
 //! over the period, and a restart does not postpone them.
@@ -17,11 +17,11 @@ use volume_manager::VolumeRecord;
 use super::schedule::{OVERDUE, RETRY};
 use crate::operations::lock;
 
-/// The longest time between two plannings. It is also the least time from the daemon's start to a first verification, unless the
-/// period is shorter.
+/// The longest time until the due times are computed again. It is also the least time from the daemon's start until it verifies a
+/// volume that has never been verified. A shorter verification period lowers both times.
 const PLAN_EVERY: SignedDuration = SignedDuration::from_mins(10);
 
-/// The operator of the pool's verifications.
+/// Returns the operator to whom events attribute the verifications that the pool's schedule starts.
 pub(super) fn operator() -> Operator {
     Operator::Schedule {
         schedule: "pool-verify-every".to_owned(),
@@ -46,7 +46,7 @@ pub(super) struct PoolSchedule(Mutex<Turns>);
 
 #[derive(Default)]
 struct Turns {
-    /// The period, and since when this daemon knows it.
+    /// The period of the pool's schedule, and the time at which this daemon first read that value.
     period: Option<(SignedDuration, Timestamp)>,
     planned_at: Option<Timestamp>,
     of: BTreeMap<Uuid, Turn>,
@@ -109,7 +109,7 @@ impl PoolSchedule {
         for (uuid, last_ms) in parts {
             let last = last_ms.and_then(|ms| Timestamp::from_millisecond(ms).ok());
             let earlier = before.remove(&uuid);
-            // A time in the future comes from a clock that was wrong.
+            // Ignore a last verification that lies in the future. Its time was recorded by a clock that was wrong.
             let due = match (last.filter(|last| *last <= now), &earlier) {
                 (Some(last), _) => last + period,
                 (None, Some(earlier)) => earlier.due,
@@ -130,7 +130,8 @@ impl PoolSchedule {
         due.into_iter().map(|(_, uuid)| uuid).collect()
     }
 
-    /// Notes how a run has ended.
+    /// Sets when the volume, store or slab `uuid` is verified next, after a scheduled verification has ended. After a success or
+    /// a cancellation, that is one period from now. After a failure, it is at most [`RETRY`] from now.
     pub(super) fn note_end(
         &self,
         uuid: Uuid,
@@ -151,7 +152,7 @@ impl PoolSchedule {
         }
     }
 
-    /// One warning for all runs that fail or are overdue.
+    /// Returns one health warning that covers all of the pool's scheduled verifications that fail or are overdue.
     pub(super) fn finding(
         &self,
         now: Timestamp,

@@ -44,12 +44,12 @@ pub(super) struct Verifier {
     /// The volumes that have their own schedule, by LUN.
     planned: Mutex<BTreeMap<u16, Planned>>,
     unattended: Mutex<Vec<Run>>,
-    /// When each job was last resumed. This keeps a job from being resumed in a loop if it fails at once and its end cannot be
-    /// stored.
+    /// When each verification job was last resumed from its volume's record. A job is not resumed again within [`RETRY`].
+    /// Otherwise a job that fails at once, and whose end cannot be stored, would be resumed in an endless loop.
     resumed_at: Mutex<BTreeMap<Uuid, Timestamp>>,
 }
 
-/// The operator of scheduled verifications.
+/// Returns the operator to whom events attribute the verifications that a volume's own schedule starts.
 pub(super) fn operator() -> Operator {
     Operator::Schedule {
         schedule: "verify-every".to_owned(),
@@ -121,7 +121,9 @@ impl VerifyOps {
                 {
                     this.resume_verifications(&slab);
                 }
-                // Advance `pool verify` first, so that it claims its own resumed verification after a restart.
+                // After a restart, the code above also resumes the verification that `pool verify` had running. Advance
+                // `pool verify` first, so that it takes over that verification before `conclude_unattended` can collect the
+                // result.
                 let rest = this.advance_whole_pool();
                 this.conclude_unattended();
                 this.plan_verification(luns);
@@ -154,7 +156,8 @@ impl VerifyOps {
         }
     }
 
-    /// Reads the settings of the volumes with these LUNs again, and of all that have a schedule.
+    /// Computes when each volume with its own verification schedule is due. It looks at the changed volumes in `luns`, and at
+    /// those that are already known to have a schedule.
     fn plan_verification(&self, mut luns: Vec<u16>) {
         let (mut planned, now) = (lock(&self.verifier.planned), Timestamp::now());
         luns.extend(planned.keys());
@@ -170,7 +173,7 @@ impl VerifyOps {
                 continue;
             };
             let period = SignedDuration::from_secs(verify.every_s.min(u32::MAX.into()) as i64);
-            // A time in the future comes from a clock that was wrong.
+            // Ignore a last verification that lies in the future. Its time was recorded by a clock that was wrong.
             let last = verify
                 .last_ms
                 .and_then(|ms| Timestamp::from_millisecond(ms).ok())
@@ -214,8 +217,8 @@ impl VerifyOps {
         self.pool_schedule.plan(settings.verify_every_s, parts, now);
     }
 
-    /// Whether the pool's schedule covers `part`, which may be a thick volume, a snapshot store or a slab. Thin volumes are
-    /// covered through their slabs, because they share them.
+    /// Whether the pool's schedule covers `part`, which may be a thick volume, a snapshot store or a slab. A thin volume is not
+    /// covered itself. Its slabs are verified instead, because several thin volumes share each slab.
     fn is_covered_by_pool(&self, part: &Volume<Disk>) -> bool {
         let record = part.record();
         let follows = match self.pool.owner_of(part) {
@@ -243,7 +246,7 @@ impl VerifyOps {
     }
 
     fn verify_next(&self) {
-        // A verification that is paused does not hold up those of other volumes.
+        // Only one scheduled verification runs at a time. Paused ones do not count, so that they do not hold up other volumes.
         let (busy, are_paused) = self.verifier.scheduled();
         if !are_paused {
             return;
@@ -330,8 +333,8 @@ impl VerifyOps {
         }
     }
 
-    /// Continues a volume's scheduled verification after `part` has ended. The steps are: verify the volume, verify its snapshot
-    /// store, and store the time.
+    /// Runs the next step of a volume's scheduled verification, after the verification of `part` has ended with the result
+    /// `found`. The steps are: verify the volume, verify its snapshot store, and store the time.
     fn continue_schedule(
         &self,
         part: &Arc<Volume<Disk>>,
@@ -361,7 +364,8 @@ impl VerifyOps {
             .map_err(|error| explain(&error))
     }
 
-    /// Stores the time of a run of the pool's schedule, if it has compared everything.
+    /// Stores the time at which the pool's schedule has verified `part`. Fails instead if that verification failed or skipped any
+    /// data.
     fn note_pool_run(
         &self,
         part: &Volume<Disk>,
@@ -409,7 +413,7 @@ impl VerifyOps {
     }
 }
 
-/// A scheduled run that has skipped a part counts as failed.
+/// Fails if a scheduled verification has failed, or has skipped data because a copy is incomplete.
 fn is_whole_run(found: Result<api::model::Verified, Failure>) -> Result<(), Failure> {
     let found = found?;
     match found.skipped_bytes {

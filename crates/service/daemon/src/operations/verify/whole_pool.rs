@@ -1,4 +1,5 @@
-//! `pool verify`: one job that verifies all volumes, stores and slabs in turn. The pool's record has its position and its result.
+//! `pool verify`: one job that verifies all volumes, stores and slabs, one after the other in the order of their UUIDs. Each of
+//! them is a *part* of the job. A record in the pool's configuration stores the last finished part and the results so far.
 
 use std::sync::mpsc::TryRecvError;
 use std::sync::{Arc, Mutex};
@@ -23,7 +24,8 @@ use super::{Run, VerifyOps, is_comparable, lacks_copy, last_verified};
 use crate::explain::explain;
 use crate::operations::{Operations, lock};
 
-/// The shortest interval for polling a part's verification. It is short, because most parts of a large pool are small.
+/// The shortest interval at which `pool verify` checks whether its current volume, store or slab is done. It is short, because
+/// most of those are small in a large pool.
 const FIRST_LOOK: Duration = Duration::from_millis(10);
 
 api::handles! { Operations (self, operator, sink):
@@ -49,7 +51,7 @@ struct Part {
 }
 
 struct Shown {
-    /// The job as it was when the part began.
+    /// The status of the whole `pool verify` job at the time when its current part (a volume, store or slab) began.
     job: Job,
     /// The ID of the part's job.
     part: String,
@@ -58,7 +60,7 @@ struct Shown {
     part_done_bytes: u64,
 }
 
-/// Returns how many bytes a part contributes to the job's progress.
+/// Returns how many bytes a volume, store or slab contributes to the total size of the `pool verify` job.
 fn work_bytes(part: &Volume<Disk>) -> u64 {
     let record = part.record();
     match is_comparable(&record) {
@@ -67,7 +69,7 @@ fn work_bytes(part: &Volume<Disk>) -> u64 {
     }
 }
 
-/// Adds the result of a part to the record.
+/// Adds the result of verifying `part`, which is a volume, store or slab, to the stored totals of `pool verify`.
 fn add(
     record: &mut PoolVerificationRecord,
     part: &Volume<Disk>,
@@ -124,7 +126,8 @@ impl VerifyOps {
 
     /// The running or the last verification of the whole pool.
     pub(in crate::operations) fn last_run(&self) -> Option<VerificationRun> {
-        // Take the lock, so that the end of the job is not visible before its event is logged.
+        // `advance` holds this lock while it stores the end of the job and logs its event. Take the lock, so that a caller never
+        // sees the end before the event is logged.
         let _part = lock(&self.whole_pool.part);
         let record = block_on(self.pool.verification())?;
         Some(VerificationRun {
@@ -247,7 +250,7 @@ impl VerifyOps {
             self.drop_part(current);
             return Ok(());
         };
-        // During an import or an export, the list of volumes is not complete.
+        // Do not advance during an import or an export of the pool, because the list of volumes is incomplete then.
         let _shared = self.locks.shared()?;
         if let Some(part) = current.as_mut()
             && self.finish_part(part, &mut record)?
@@ -282,7 +285,8 @@ impl VerifyOps {
         Ok(())
     }
 
-    /// Stores the result of a part if its verification has ended. Returns whether the next part may begin.
+    /// Stores the result of the volume, store or slab that `pool verify` is working on, if its verification has ended. Returns
+    /// whether the next one may begin.
     fn finish_part(
         &self,
         part: &mut Part,
@@ -300,18 +304,19 @@ impl VerifyOps {
         let uuid = part.run.volume.uuid();
         // An interrupted part is not recorded as done, so it is verified again.
         let is_interrupted = matches!(found, Err(it) if it.kind == FailureKind::Unreachable);
-        // Compare with `record.done`, so that no part is counted twice. An earlier commit may have taken effect although it
-        // failed.
+        // Add the result only if `record.done` is still below this part's UUID, so that no part is counted twice. An earlier call
+        // may have stored the result although its commit returned an error.
         if !is_interrupted && record.done < Some(uuid) && self.pool.volume_with(uuid).is_some() {
             add(record, &part.run.volume, found);
             record.done = Some(uuid);
             self.store_record(record)?;
         }
-        // Begin no new part while the job is paused. A part that reads no data would run despite the pause.
+        // Do not begin the next volume, store or slab while the job is paused. A pause stops only the reading of data, so a
+        // verification that reads nothing would complete despite the pause.
         Ok(!record.job.paused)
     }
 
-    /// Begins the part after `done`, if there is one.
+    /// Starts to verify the volume, store or slab with the next UUID after `done`. Returns `None` if there is none.
     fn begin_part(&self, done: Option<Uuid>, settings: Settings) -> Option<Part> {
         let all = self.pool.volumes_and_stores();
         let left = || all.iter().filter(|it| Some(it.uuid()) > done);

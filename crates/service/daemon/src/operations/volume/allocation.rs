@@ -1,5 +1,5 @@
-//! Measures how much space each volume takes on its devices. A measurement queries every extent, so the results are cached. It is
-//! repeated only on demand, and the longer it took, the longer its result is kept.
+//! Measures how much space each volume takes on its devices. A measurement queries every extent, so the results are cached. A
+//! measurement is repeated only when a command needs the figures. The longer a measurement took, the longer its result is reused.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::mpsc::channel;
@@ -15,7 +15,8 @@ use crate::operations::lock;
 
 /// How long a reply waits for new figures.
 const PATIENCE: Duration = Duration::from_millis(500);
-/// After a measurement, the next one waits for `REST` × (duration − [`CHEAP`]).
+/// The pause after a measurement is `REST` times the amount by which its duration exceeded [`CHEAP`]. So a quick measurement
+/// causes no pause.
 const REST: u32 = 50;
 const CHEAP: Duration = Duration::from_millis(20);
 /// A measurement that takes longer is taken to hang, and another one may begin.
@@ -35,7 +36,9 @@ impl Allocation {
 }
 
 impl VolumeOps {
-    /// Measures one volume, or else all, if that is due. It waits only a moment for the result.
+    /// Measures the allocated space of the volume `one`, or of all volumes if it is `None`. Does nothing if the last such
+    /// measurement is still running or was too recent. It waits at most [`PATIENCE`], and the measurement then continues in the
+    /// background.
     pub(in crate::operations) fn measure_allocation(&self, one: Option<&Arc<Volume<Disk>>>) {
         let (allocation, begun, key) = (
             Arc::clone(&self.allocation),

@@ -1,4 +1,4 @@
-//! What commands say about the damaged blocks that they would expose.
+//! Refusals and warnings for commands that would let guests read damaged blocks: a rollback, and turning off checksums.
 
 use std::sync::Arc;
 

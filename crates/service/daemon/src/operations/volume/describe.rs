@@ -22,12 +22,13 @@ use super::VolumeOps;
 use crate::lookup;
 use crate::threads::Threads;
 
-/// Names of devices by identity; a device without a name is shown by its identity.
+/// The names of the devices, by UUID. A device that is not in the map is shown by its UUID.
 #[derive(Clone, Debug, Default)]
 pub(in crate::operations) struct DeviceNames(pub(in crate::operations) HashMap<Uuid, String>);
 
 impl DeviceNames {
-    /// Reads the device names on the control reactor, so that a fence does not wait for background work.
+    /// Reads the device names from the pool. This runs on the control reactor, because the commands of fence domains need the
+    /// names too, and must not wait for background work.
     pub(in crate::operations) fn read(
         pool: &Arc<volume_manager::Pool<Disk>>,
         threads: &Threads,
@@ -71,7 +72,8 @@ struct KeyCopies {
     behind: Option<String>,
 }
 
-/// A snapshot of the pool's state, collected once and then used to describe several volumes.
+/// The state of the pool's devices, sessions and jobs at one moment. It is collected once, and then used to describe several
+/// volumes. It has nothing to do with the view of a snapshot.
 pub(in crate::operations) struct View {
     pub(in crate::operations) devices: DeviceNames,
     sessions: Vec<SessionInfo>,
@@ -101,7 +103,7 @@ impl VolumeOps {
         let (states, unreadable, jobs, plexes, keys) = futures_lite::future::block_on(async {
             let states = devices::states(pool).await;
             let away = states.iter().filter(|state| state.unusable.is_some());
-            // The reason is left out here, because the description of the device shows it.
+            // Do not say why the device is out of use, because the description of the device shows that.
             let away: BTreeMap<Uuid, String> = away
                 .map(|state| (state.uuid, format!("device {} is out of use", state.name)))
                 .collect();
@@ -180,7 +182,8 @@ impl VolumeOps {
         lost.collect()
     }
 
-    /// Why a part of a volume's data cannot be read. A thin volume is judged slab by slab, because each may use other copies.
+    /// Returns why a part of the volume's data cannot be read, or `None` if all of it can. For a thin volume each slab is
+    /// checked, because each slab has its own copies.
     fn loss(&self, volume: &PoolVolume<Disk>, plexes: &[Plex], view: &View) -> Option<String> {
         let record = volume.record();
         let slabs = thin::data_slabs(&self.pool, &record);
@@ -192,7 +195,7 @@ impl VolumeOps {
         }
     }
 
-    /// The volume's own schedule, or else the pool's if that covers it.
+    /// Describes the volume's verification schedule: its own, or else the pool's if that covers the volume.
     fn schedule_of(
         &self,
         volume: &PoolVolume<Disk>,
@@ -207,7 +210,8 @@ impl VolumeOps {
                 let is_covered =
                     has_work && crate::operations::verify::pool_schedule::follows_pool(&record);
                 let every_s = view.verify_every_s.filter(|_| is_covered)?;
-                // The pool verifies the slabs of a thin volume one by one.
+                // The pool's schedule verifies each slab of a thin volume separately, so show the time of the slab that was
+                // verified longest ago.
                 let slabs = thin::slabs_read_by(&self.pool, &record);
                 let oldest = slabs.iter().map(|it| it.record().pool_verify.last_ms).min();
                 (every_s, oldest.unwrap_or(record.pool_verify.last_ms))
@@ -272,8 +276,9 @@ impl VolumeOps {
         });
         let is_good = |plex: &&Plex| plex.state != PlexStatus::Detached && plex.reason.is_none();
         let (good, copies) = (settled().filter(is_good).count(), settled().count());
-        // Count at most two remembered copies, because the pool may have shrunk to two servers on purpose. A third copy counts as
-        // missing only once it is queued.
+        // `remembered_copies` is how many copies the volume had before a server was removed. Count at most two of them as wanted,
+        // because the pool may have been reduced to two servers on purpose. A third copy counts as missing only once a job to add
+        // it is queued.
         let wanted_copies = record
             .queued_copies()
             .max(record.resume.remembered_copies.min(2));
@@ -281,7 +286,8 @@ impl VolumeOps {
         let copies = copies + missing_copies;
         let missing = (missing_copies > 0)
             .then(|| format!("it has yet to get {missing_copies} of its {copies} copies"));
-        // Also mention missing copies of the data. The reason would otherwise name only the keys, which matter less.
+        // If copies of both the keys and the data are bad, mention both. The volume's `reason` would otherwise name only the
+        // keys, although the data matters more.
         let keys_behind = keys_behind.map(|keys| match good < copies {
             true => format!("{good} of {copies} copies of the data and {keys}"),
             false => keys,
@@ -545,7 +551,8 @@ impl VolumeOps {
         }
         let status = snapshots::status(&self.pool, volume);
         let lost = record.snapshots.iter().filter(|it| !it.is_good());
-        // A transfer also has a rollback source, which serves to undo it. Do not show that as a rollback.
+        // While a volume receives an image, its record also names a snapshot to roll back to in case the transfer is aborted. Do
+        // not show that as a rollback in progress.
         let rollback = record
             .rollback_source()
             .filter(|_| !volume.is_receiving())

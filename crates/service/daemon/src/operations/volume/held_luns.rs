@@ -15,11 +15,12 @@ use crate::operations::lock;
 #[derive(Debug, Default)]
 pub(in crate::operations) struct HeldLuns(Mutex<BTreeMap<Lun, BTreeSet<u64>>>);
 
-/// A LUN in the target of a tenant, or of the provider.
+/// The tenant whose target has the LUN (`None` for the pool's own target), and the number of the LUN.
 type Lun = (Option<String>, u16);
 
 impl HeldLuns {
-    /// Holds `lun` until all `sessions` have ended. These are the sessions that could use the deleted volume.
+    /// Keeps new volumes from getting `lun` until all `sessions` have ended. These are the sessions that could use the deleted
+    /// volume.
     pub(in crate::operations) fn hold(&self, lun: Lun, sessions: BTreeSet<u64>) {
         lock(&self.0).entry(lun).or_default().extend(sessions);
     }

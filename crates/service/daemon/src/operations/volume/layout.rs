@@ -223,7 +223,8 @@ impl VolumeOps {
         })
     }
 
-    /// Gives a volume or a slab a copy on another server. A thin volume's chunks stay in their slabs.
+    /// Starts the job that gives a volume or a slab a copy on another server, for `pool protect`. This moves no chunks of a thin
+    /// volume: they get their second copy when their slabs do.
     pub(super) fn protect(
         &self,
         name: &str,

@@ -150,7 +150,8 @@ fn whole(map: &Map, area: Area, devices: &DeviceNames, extents: &mut Vec<MapEntr
 }
 
 fn entry(area: Area, range: &DeviceRange, devices: &DeviceNames) -> MapEntry {
-    // Checksum areas are reported as `Log` with a flag, because released clients cannot parse a new kind of region.
+    // Checksum areas are reported as `Log` with the flag `checksums`, because clients of earlier releases could not parse a new
+    // kind of region.
     let checksums = matches!(area, Area::Checksums { .. });
     let (area, position) = match area {
         Area::Public { plex } => (MapRegion::Public, plex),

@@ -29,8 +29,8 @@ impl VolumeOps {
                 .advise("let another join ('ringfence server invite'), and add its disks ('ringfence device add NAME SERVER:/path'); \
                     evacuated disks take data again after 'ringfence device online NAME'"));
         }
-        // List all usable data devices. They are named explicitly for a volume that is restricted to certain devices, so that its
-        // new copy can go to another server.
+        // List all usable data devices. For a volume that is restricted to certain devices, the loop below passes this whole list
+        // as the allowed devices. The volume's new copy can then go to another server despite the restriction.
         let mut devices = lookup::device_infos(&self.pool, &self.threads)?;
         devices.retain(|it| {
             it.online && it.closed.is_none() && it.role == volume_manager::config::DeviceRole::Data

@@ -12,8 +12,8 @@ api::handles! { Operations (self, operator, sink):
 }
 
 impl VolumeOps {
-    /// Cancels a SANITIZE. Returns only when its last write has ended and the cancellation is durable, so that no restart resumes
-    /// it.
+    /// Cancels a guest's SCSI SANITIZE command, which erases the volume. Returns only when the last write of the erasure has
+    /// ended and the cancellation is durable, so that the erasure does not resume after a restart.
     fn cancel_sanitize(&self, name: &str, operator: &Operator) -> Result<Volume, Failure> {
         let _shared = self.locks.shared()?;
         let held = self.serving.hold_named(name)?;

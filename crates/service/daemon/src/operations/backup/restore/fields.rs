@@ -9,7 +9,8 @@ use api::names::{Grantee, grantee, iscsi_name, object_name};
 use api::protocol::{Backup, DomainCreate, OPTIONS_LEFT_OUT, VolumeCreate};
 use fencing::mailbox::MAILBOX_BYTES;
 
-/// Checks the fields that creating the volumes and domains does not check. Returns the target's name in its normal form.
+/// Checks those fields of the backup that are not checked later, when its volumes and fence domains are created. Returns the
+/// backup's target name in normal form.
 pub(super) fn check(backup: &Backup) -> Result<String, Failure> {
     Backup::check_format(Some(&backup.format), Some(backup.version.into()))
         .map_err(|failure| failure.about("the backup"))?;
@@ -150,7 +151,8 @@ fn check_address(address: &PoolAddress) -> Result<(), String> {
     }
 }
 
-/// Refuses fence agents whose options are not in the backup: without them a fence would fail when it is needed.
+/// Refuses a backup from which the options of a fence agent were left out, because they may be secret. Without its options, the
+/// agent would fail when a member has to be fenced.
 pub(super) fn check_options(backup: &Backup) -> Result<(), Failure> {
     let members = backup.domains.iter().flat_map(|domain| &domain.members);
     for (name, member) in members {

@@ -73,7 +73,8 @@ impl Planned {
 }
 
 impl BackupOps {
-    /// Plans all volumes together, and refuses if they cannot all be created. Nothing changes.
+    /// Plans on which devices all volumes and mailboxes of the backup go. Fails if they cannot all be created. This function
+    /// creates nothing.
     pub(super) fn plan_restore(&self, backup: &Backup) -> Result<Arc<Planned>, Failure> {
         let mut planned = Planned {
             volumes: self.requests(backup)?,
@@ -87,8 +88,8 @@ impl BackupOps {
             plan::check(request, backup.placement.get(&request.name))
                 .map_err(|error| planned.about(position, &error))?;
         }
-        // The search does not know which server has which device. So a pool of local disks skips it, and places the volumes one
-        // by one by its own rules.
+        // The search for a placement does not know which server has which device, so it could put two copies on one server. A
+        // pool of local disks therefore skips the search, and places each volume when it creates that volume.
         if !self.links.is_in_pool() {
             let pool = Arc::clone(&self.pool);
             let rooms = self

@@ -63,8 +63,8 @@ fn volumes(backup: &mut Backup) -> impl Iterator<Item = &mut VolumeCreate> {
     backup.volumes.iter_mut().chain(mailboxes)
 }
 
-/// Counts the servers that have a data device among `devices`. A server that is down counts too, so that volumes do not silently
-/// get fewer copies.
+/// Counts the servers that have a data device among `devices`. A server that is down counts too, so that the restore does not
+/// lower the number of copies because of an outage.
 fn servers_of<'a>(devices: impl Iterator<Item = &'a DeviceInfo>) -> usize {
     let data = devices.filter(|it| it.role == DeviceRole::Data);
     let servers = data.filter_map(|it| Some(lent(it.path.as_ref())?.computer));
@@ -75,7 +75,7 @@ fn servers_of<'a>(devices: impl Iterator<Item = &'a DeviceInfo>) -> usize {
 /// Returns a warning if a volume had cached writes.
 fn follow_rules_of_servers(backup: &mut Backup) -> Option<String> {
     backup.placement.clear();
-    // Mailboxes cause no warning, because the operator did not choose their write mode.
+    // Check only the ordinary volumes. A mailbox causes no warning, because the operator did not choose its write mode.
     let was_cached = backup.volumes.iter().any(|it| it.writes == Writes::Cached);
     for volume in volumes(backup) {
         volume.keys_on.clear();
@@ -103,7 +103,8 @@ fn limit_copies(backup: &mut Backup, most: impl Fn(&VolumeCreate) -> usize) -> O
     }
 }
 
-/// Leaves out what was on the other servers: the second copies, and the witness as a quorum device.
+/// Adapts the backup of a pool of several servers to a single server that has `devices`. Each volume gets one copy, and a quorum
+/// device that does not exist here is replaced by the first data device. Returns warnings about these changes.
 fn fit_one_server(backup: &mut Backup, devices: &[DeviceInfo]) -> Vec<String> {
     let Some(first) = devices.iter().find(|it| it.role == DeviceRole::Data) else {
         return Vec::new();
