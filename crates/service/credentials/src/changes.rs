@@ -16,7 +16,8 @@ use super::{Credentials, Document, State};
 const TOKEN_BYTES: usize = 300;
 
 impl State {
-    /// Refuses to grow the document beyond its limit. A removal always fits, because an id is shorter than its entry.
+    /// Refuses a change that adds `more_bytes` to the document, if the document would then exceed `MAX_BYTES`. Removals need no
+    /// such check: a removal replaces an entry with its id, which is shorter.
     pub(super) fn check_room(&self, more_bytes: usize) -> Result<(), Failure> {
         if self.cache.document.encode().len() + more_bytes > MAX_BYTES {
             return Err(Failure::refused(
@@ -27,7 +28,7 @@ impl State {
         Ok(())
     }
 
-    /// The CHAP accounts of the file, then those of the pool.
+    /// The CHAP accounts of `--chap-file`, followed by those of the pool.
     pub(super) fn chap_accounts(&self) -> Vec<ChapAccount> {
         let file = self.chap_file.iter().flat_map(host::chap_file::accounts);
         file.chain(self.cache.document.chap.values().cloned())
@@ -125,7 +126,7 @@ impl Credentials {
         }
     }
 
-    /// The CHAP accounts of the pool and of `--chap-file`, by user.
+    /// The CHAP accounts of the pool and of `--chap-file`, sorted by user name.
     pub fn chap_users(&self) -> Vec<ChapUser> {
         let state = self.state.lock();
         let file = state.chap_file.iter().flat_map(host::chap_file::accounts);
@@ -138,7 +139,8 @@ impl Credentials {
         users
     }
 
-    /// Adds all of `accounts` to the pool's, or none. With `replace`, each takes the place of the account of the same user.
+    /// Adds all of `accounts` to the pool's CHAP accounts, or none of them if one is refused. With `replace`, a new account
+    /// replaces the existing account of the same user.
     pub fn add_chap(&self, accounts: Vec<ChapAccount>, replace: bool) -> Result<(), Failure> {
         let mut state = self.state.lock();
         let is_new = |user: &str| accounts.iter().any(|account| account.user == user);

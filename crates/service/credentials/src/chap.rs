@@ -17,7 +17,8 @@ pub fn combine<'a>(
     let mut pool: Vec<&ChapAccount> = pool.collect();
     pool.sort_by_key(|account| std::cmp::Reverse(account.added));
     for account in pool {
-        // An older version may have stored an iSCSI account whose user looks like an NQN.
+        // An account whose user is an NQN belongs to an NVMe host only if its secrets are valid for NVMe. Otherwise it is an
+        // iSCSI account that an older version has stored.
         if account.of_host().is_some_and(|secrets| secrets.is_ok()) {
             if hosts.iter().all(|host| host.user != account.user) {
                 hosts.push(account.clone());

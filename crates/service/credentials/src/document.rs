@@ -3,8 +3,8 @@
 //! An entry never changes, and its id is never used again. The ids of removed entries are kept. Two copies are merged by taking
 //! all entries of both that neither has removed. So the order of merges does not matter, and no old copy can bring an entry back.
 //!
-//! The pool forgets its removals from time to time, and then begins a new generation. A copy of an earlier generation can remove
-//! entries, but cannot add any.
+//! So that the list of removed ids does not grow forever, the pool clears that list from time to time. Each clearing begins a new
+//! *generation* of the document. A copy of an earlier generation can remove entries, but cannot add any.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,11 +19,12 @@ use sha2::{Digest, Sha256};
 pub const MAX_BYTES: usize = 180 << 10;
 /// The length of an id in hexadecimal digits.
 const ID_DIGITS: usize = 16;
-/// The number of removals that ends a generation. Older versions cannot read a document of a later generation, so the limit is
-/// high enough that few pools reach it.
+/// When the document lists this many removed ids, the pool clears the list and begins a new generation. Older versions can read
+/// only the first generation, so the limit is high enough that few pools reach it.
 pub(super) const MAX_REMOVALS: usize = 4000;
 
-/// All tokens, webhooks and CHAP accounts, by id. An unknown field is a parse error, because it may restrict an entry.
+/// All tokens, webhooks and CHAP accounts, by id. An unknown field is a parse error, because a newer version may have added the
+/// field to restrict access, and ignoring it would allow too much.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Document {
@@ -39,26 +40,27 @@ pub struct Document {
     /// The ids of the entries that were removed in this generation.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub removed: BTreeSet<String>,
-    /// How often the pool has forgotten its removals. `None` if it never has.
+    /// How many times the pool has cleared `removed`. `None` if it never has.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub generation: Option<u64>,
 }
 
-/// The id of an entry, or the digest of a document.
+/// A short hash of the JSON form of `content`. It serves as the id of an entry, or as the digest of a document.
 pub fn id_of(content: &impl Serialize) -> String {
     // Strings, numbers and maps with string keys always serialize.
     let bytes = serde_json::to_vec(content).unwrap_or_default();
     hex::encode(&Sha256::digest(bytes)[..ID_DIGITS / 2])
 }
 
-/// The id of a token. It depends only on the secret, so editing a file cannot bring a removed token back.
+/// The id of a token. It depends only on the token's secret. So a removed token stays removed, even if somebody edits its name or
+/// role in `tokens.json`.
 pub fn token_id(token: &token::Stored) -> String {
     id_of(&token.sha256)
 }
 
 impl Document {
-    /// Begins the next generation if this one has `MAX_REMOVALS` removals. The pool must store the result before any server uses
-    /// it.
+    /// If `removed` has `MAX_REMOVALS` ids, clears it and begins the next generation. The pool must store the resulting document
+    /// before any server uses it.
     pub fn forget_removals_if_many(&mut self) {
         if self.removed.len() >= MAX_REMOVALS {
             self.removed.clear();
@@ -73,8 +75,8 @@ impl Document {
         self.generation = None;
     }
 
-    /// Whether the entry `id` was removed, or may have been removed in an earlier generation. A file that still has such an entry
-    /// is treated as outdated.
+    /// Whether the entry `id` was removed, or may have been removed in an earlier generation, whose removed ids are forgotten. If
+    /// `tokens.json` or `alerts.json` still has such an entry, that file is treated as outdated.
     pub(super) fn may_have_removed(&self, id: &String) -> bool {
         self.removed.contains(id) || !self.has(id) && self.generation.is_some()
     }
@@ -83,14 +85,15 @@ impl Document {
         self.tokens.contains_key(id) || self.webhooks.contains_key(id) || self.chap.contains_key(id)
     }
 
-    /// Keeps only the chosen entries.
+    /// Keeps only the entries for whose id `is_kept` returns true.
     pub(super) fn retain(&mut self, is_kept: impl Fn(&String) -> bool) {
         self.tokens.retain(|id, _| is_kept(id));
         self.webhooks.retain(|id, _| is_kept(id));
         self.chap.retain(|id, _| is_kept(id));
     }
 
-    /// Merges another copy into this one. A copy of an earlier generation can add only the entries whose ids are in `new`.
+    /// Merges another copy of the document into this one. If their generations differ, the older copy can add only the entries
+    /// whose ids are in `new`: the entries that this process has just created.
     pub(super) fn merge(&mut self, other: &Document, new: &BTreeSet<String>) {
         let mut older = other.clone();
         if self.generation < older.generation {
@@ -149,13 +152,14 @@ impl Document {
         }
     }
 
-    /// The stored form.
+    /// Encodes the document as JSON, the form in which it is stored.
     pub fn encode(&self) -> Vec<u8> {
         // Strings, numbers and maps with string keys always serialize.
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    /// The webhooks as alerts, with names that differ from each other and from those of `commands`.
+    /// Converts the webhooks into alerts with unique names. A webhook is renamed if an older webhook or one of `commands` (this
+    /// server's alerts that run a program) has its name.
     pub fn alerts(&self, commands: &[Alert]) -> Vec<Alert> {
         let mut names: BTreeSet<&str> = commands.iter().map(|alert| alert.name.as_str()).collect();
         let mut webhooks: Vec<_> = self.webhooks.iter().collect();

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Document;
 
-/// What a standby sends.
+/// What a standby sends to the active server to have its credentials merged with the pool's.
 #[derive(Serialize, Deserialize)]
 pub struct Offer {
     /// The reservation key of the standby, by which the pool knows it.
@@ -17,7 +17,7 @@ pub struct Offer {
     pub document: Document,
 }
 
-/// The merged document, after the pool has stored it.
+/// The active server's reply to an [`Offer`]: the merged document, after the pool has stored it.
 pub type Reply = Result<Document, Failure>;
 
 /// Sends an offer to the active server.

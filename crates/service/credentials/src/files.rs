@@ -1,9 +1,10 @@
 //! The files of the state directory that hold credentials, and what happens when one is damaged.
 //!
-//! `tokens.json` and `alerts.json` have the form that older versions read and change. `credentials.json` is this server's copy of
-//! the pool's document, plus its command alerts. It is written only after the other two files. So an entry that is only in
-//! `credentials.json` was removed, and an entry that is only in one of the other files was added. The exception is tokens that
-//! older versions cannot read: they are stored only in `credentials.json`.
+//! There are three files. `tokens.json` and `alerts.json` have the form that older versions read and change. `credentials.json`
+//! is this server's copy of the pool's document, plus the alerts that run a program. It is written only after the other two
+//! files, so those are never older. An entry that is only in `credentials.json` was therefore removed, and an entry that is only
+//! in one of the other files was added. The exception is tokens that older versions cannot read: they are stored only in
+//! `credentials.json`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -38,19 +39,20 @@ pub struct Cache {
     pub commands: Vec<Alert>,
 }
 
-/// The combined content of the three files.
+/// The combined content of `credentials.json`, `tokens.json` and `alerts.json`.
 pub struct Loaded {
     /// The credentials.
     pub cache: Cache,
-    /// The alerts with their queues.
+    /// The alerts, each with its queue of undelivered messages.
     pub alerts: Vec<Alert>,
-    /// The files that were set aside, by this start or an earlier one.
+    /// The unusable files that were renamed to `NAME.damaged`, by this start or an earlier one.
     pub damaged: Vec<Damaged>,
     /// Whether the files must be written again, because they may not agree with `cache`.
     pub must_write: bool,
 }
 
-/// Reads the three files. An unusable file is renamed to `NAME.damaged`, and its content is recovered from the other files.
+/// Reads `credentials.json`, `tokens.json` and `alerts.json`. An unusable file is renamed to `NAME.damaged`, and its content is
+/// recovered from the other files.
 pub fn load(state: &Path) -> Loaded {
     let mut damaged = Vec::new();
     let mut cache = usable(state, FILE.name, FILE.read(state), &mut damaged).unwrap_or_default();
@@ -128,7 +130,8 @@ fn follow_tokens(document: &mut Document, file: &[Stored]) {
     document.apply(&change);
 }
 
-/// Whether `alert` of the file is this webhook. An older version drops the id and the options when it writes the file.
+/// Whether `alert`, which was read from `alerts.json`, is the webhook with the id `id`. An older version drops the id and the
+/// options when it writes that file, so an alert without an id is compared by its other fields.
 fn is_same(id: &str, webhook: &Webhook, alert: &Alert) -> bool {
     match &alert.id {
         Some(known) => known == id,

@@ -32,11 +32,11 @@ use uuid::Uuid;
 /// Whether a change has reached the pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sharing {
-    /// The pool has stored it.
+    /// The pool has stored the change.
     Stored,
     /// The daemon has no pool.
     NoPool,
-    /// A server of the pool runs a version that does not know the document.
+    /// The change is not shared, because a server of the pool runs an older version that does not support shared credentials.
     Withheld,
 }
 
@@ -78,7 +78,8 @@ fn note(problem: &mut Option<(Timestamp, String)>, failure: Option<&Failure>) {
 }
 
 impl Credentials {
-    /// Reads the files of the state directory, and starts to deliver alerts. A damaged file is a health problem, not an error.
+    /// Reads the credential files of the state directory, and starts to deliver alerts. A damaged file does not fail the start;
+    /// health reports it.
     pub fn start(state: &Path) -> Result<Arc<Self>, Failure> {
         let loaded = files::load(state);
         let this = Self {
@@ -105,17 +106,17 @@ impl Credentials {
         Ok(Arc::new(this))
     }
 
-    /// This server's copy.
+    /// This server's copy of the pool's credentials.
     pub fn document(&self) -> Document {
         self.state.lock().cache.document.clone()
     }
 
-    /// The digests of this server's copy.
+    /// The digests of this server's copy of the pool's credentials.
     pub fn digests(&self) -> Digests {
         self.state.lock().digests.clone()
     }
 
-    /// Merges another copy into this one. Returns this one as it was before, and as it is now.
+    /// Merges `other` into this server's copy of the credentials. Returns this server's copy before and after the merge.
     pub fn merge(&self, other: &Document) -> (Document, Document) {
         let mut state = self.state.lock();
         let before = state.cache.document.clone();
@@ -123,7 +124,8 @@ impl Credentials {
         (before, state.cache.document.clone())
     }
 
-    /// Adds the result of [`Credentials::plan_restore`]. Returns this copy as it was before, and as it is now.
+    /// Adds the credentials from a backup; `change` is the result of [`Credentials::plan_restore`]. Returns this server's copy of
+    /// the credentials before and after the change.
     pub fn restore(&self, change: &Document) -> (Document, Document) {
         let mut state = self.state.lock();
         let before = state.cache.document.clone();
@@ -131,8 +133,8 @@ impl Credentials {
         (before, state.cache.document.clone())
     }
 
-    /// Returns this server's copy for sending to the pool, and marks its entries as published. The removal of a published entry
-    /// is complete only when the pool has stored the removal.
+    /// Returns this server's copy of the credentials for sending to the pool, and marks its entries as *published*: other servers
+    /// may have them from now on. So removing a published entry is complete only when the pool has stored the removal.
     pub fn publish(&self) -> Document {
         let mut state = self.state.lock();
         let document = state.cache.document.clone();
@@ -223,7 +225,7 @@ impl Credentials {
         state.chap_of(state.chap_file.as_ref(), pool.iter())
     }
 
-    /// What health and metrics need to know.
+    /// The state of the alerts, the tokens and the credential files, for health and metrics.
     pub fn facts(&self) -> Facts {
         let mut state = self.state.lock();
         state.damaged.retain(|damaged| damaged.kept_at.exists());
@@ -282,8 +284,8 @@ impl Credentials {
         }
     }
 
-    /// Passes this server's copy to the token store, the alerts and the CHAP observer. Writes the files in the order that
-    /// [`files`] relies on.
+    /// Passes this server's copy of the credentials to the token store, the alerts and the CHAP observer. Writes
+    /// `credentials.json` after `tokens.json` and `alerts.json`, because [`files`] relies on that order.
     fn put_in_force(&self, state: &mut State) {
         let Cache {
             document,
@@ -311,7 +313,7 @@ impl State {
         self.chap_of(self.chap_file.as_ref(), self.cache.document.chap.values())
     }
 
-    /// The CHAP settings that follow from a file and the accounts of the pool.
+    /// Combines the accounts of the CHAP file with those of the pool. `None` if CHAP is not required.
     fn chap_of<'a>(
         &self,
         file: Option<&Accounts>,

@@ -1,7 +1,7 @@
 //! The credentials in a backup of the pool.
 //!
-//! Tokens are never in it. A backup cannot know that a token was removed after it was made, so a restore would bring that token
-//! back.
+//! A backup never contains tokens. A backup cannot know that a token was removed after the backup was made, so a restore would
+//! bring that token back.
 
 use api::credentials::Saved;
 use api::events::Operator;

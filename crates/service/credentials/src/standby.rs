@@ -15,9 +15,10 @@ use uuid::Uuid;
 use super::exchange::{Ask, Offer};
 use super::{Credentials, Sharing, State};
 
-/// The shortest time between two automatic exchanges.
+/// The shortest time between two automatic exchanges of credentials with the active server, while its digests stay the same.
 const PAUSE: Duration = Duration::from_secs(1);
-/// The length of `Standby::merged`. The active server's notice on the devices may be this many exchanges behind.
+/// How many digests `Standby::merged` keeps. The active server's notice on the devices may describe a document that this standby
+/// merged up to this many exchanges ago.
 const MERGED_MAX: usize = 8;
 
 /// What a standby knows about the active server.
@@ -25,9 +26,10 @@ pub(super) struct Standby {
     key: u64,
     /// `None` until the standby has read the active server's notice from the devices.
     serving: Option<Serving>,
-    /// The digests of the removals of the last documents that were merged.
+    /// For each of the last documents received from the active server, the digest of its list of removed ids. The newest is
+    /// first.
     merged: VecDeque<String>,
-    /// When the last automatic exchange ended; `None` while one runs.
+    /// When the last automatic exchange with the active server ended; `None` while an exchange runs.
     idle_since: Option<Instant>,
 }
 
@@ -54,8 +56,8 @@ impl State {
 }
 
 impl Credentials {
-    /// Records that this server is a standby of `pool`, with the reservation key `key`. Tokens are suspended until the copy is
-    /// known to have all removals.
+    /// Records that this server is a standby of `pool`, with the reservation key `key`. No token is accepted until this server
+    /// knows that it has learned of every token that was removed on another server.
     pub fn stand_by(&self, pool: Uuid, key: u64) {
         let mut state = self.state.lock();
         state.standby = Some(Standby {
@@ -68,8 +70,8 @@ impl Credentials {
         self.tokens.suspend(true);
     }
 
-    /// Stores the digests from the active server's newest notice, and starts an exchange in the background if they differ from
-    /// this copy's. Does not wait for the network.
+    /// Stores the digests from the active server's newest notice. If they differ from the digests of this server's credentials,
+    /// starts a thread that exchanges credentials with the active server through `ask`. Does not wait for the network.
     pub fn see(self: &Arc<Self>, digests: Option<Digests>, ask: Ask) {
         let mut guard = self.state.lock();
         let state = &mut *guard;
@@ -126,13 +128,14 @@ impl Credentials {
         let offered = document.generation;
         let reply = (serving.ask)(&Offer { key, document });
         self.note_sharing(reply.as_ref().err());
-        // If the exchange fails, the pool may still have stored the new entries, and an operator may remove them there. So they
-        // no longer count as new; otherwise a later merge could bring them back.
+        // Even if the request fails, the pool may have stored the entries that this server has just added, and an operator may
+        // then remove them on another server. So clear the set `new`; otherwise a later merge could bring those entries back.
         let theirs = reply.inspect_err(|_| self.state.lock().new.clear())?;
         let (_, merged) = self.merge(&theirs);
         if offered < theirs.generation && merged != theirs {
-            // The pool ignored the new entries because the offer was of an earlier generation. Offer them again in the current
-            // one.
+            // The pool has begun a new generation of the document, and takes no entries from a copy of an earlier generation. So
+            // it ignored the entries that this server has added. The merge above has moved this server's copy to the new
+            // generation: send the copy again.
             return self.exchange();
         }
         let mut state = self.state.lock();

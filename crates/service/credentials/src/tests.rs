@@ -1,4 +1,4 @@
-//! Copies that are stale, damaged, or changed by an older version.
+//! Tests with copies of the credentials that are stale, damaged, or changed by an older version.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -65,7 +65,8 @@ fn webhook(path: &str) -> Destination {
     Destination::Webhook(format!("http://127.0.0.1:1/{path}"))
 }
 
-/// Three copies, and every sequence of five additions, removals and merges. The oracle is a plain list of what was removed.
+/// Runs every sequence of five additions, removals and merges on three copies of the document. After merging all copies, exactly
+/// the tokens that were added and never removed must remain.
 #[test]
 fn in_any_order_of_merges_all_agree_and_nothing_removed_returns() {
     let token = host::token::Stored {
@@ -75,8 +76,8 @@ fn in_any_order_of_merges_all_agree_and_nothing_removed_returns() {
         added: Timestamp::UNIX_EPOCH,
         sha256: String::new(),
     };
-    // The short run takes every third history: those in which copy 0 acts first. The others differ only by a rotation of the
-    // copies.
+    // `history` encodes one sequence of steps. The short test run takes every third sequence: those in which copy 0 acts first.
+    // The other sequences differ only by a rotation of the copies.
     let stride = if random::is_long() { 1 } else { 3 };
     for mut history in (0..9_u32.pow(5)).step_by(stride) {
         let mut copies: [Document; 3] = Default::default();
@@ -185,7 +186,7 @@ fn a_standby_accepts_no_token_until_it_knows_every_removal() {
     let (kept, removed) = (serving.add_token("kept"), serving.add_token("removed"));
     standby.credentials.merge(&serving.credentials.document());
     standby.credentials.stand_by(POOL, 7);
-    // The active server cannot be reached.
+    // `see` shows the standby the active server's digests, but every exchange with the active server fails.
     let see = || {
         let credentials = Some(serving.credentials.digests());
         standby.credentials.see(
@@ -235,7 +236,7 @@ fn a_document_of_a_newer_version_lets_nobody_in() {
     assert!(server.credentials.facts().unreadable.is_some());
 }
 
-/// Does what the active server does after many removals. Returns the pool's document.
+/// Fills the list of removed ids, so that the active server clears it and begins a new generation. Returns the pool's document.
 fn forget_removals(active: &Server) -> Document {
     let mut in_pool = active.credentials.publish();
     in_pool
