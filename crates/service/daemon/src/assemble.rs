@@ -27,7 +27,7 @@ use crate::units::Units;
 pub struct Assembled {
     /// The command handlers, which hold all the other parts.
     pub operations: Arc<Operations>,
-    /// The portals: bound, and not serving.
+    /// The portals. Their sockets are bound, but they serve no connection yet.
     pub listening: Arc<Listening>,
 }
 
@@ -59,8 +59,8 @@ pub fn all(
             let record = match Record::load(&pool).await {
                 Ok(record) => record,
                 Err(error) if is_shared => return Err(error.into()),
-                // A single server can still serve the volumes at its own portals. The unreadable record is never overwritten, and
-                // health reports it.
+                // A single server can still serve the volumes at its own portals, without the pool addresses that the record
+                // lists. The unreadable record is never overwritten, and health reports it.
                 Err(error) => {
                     tracing::error!(%error, "the pool is served without its addresses");
                     Record::default()
@@ -88,8 +88,8 @@ pub fn all(
             &record.addresses,
             (&this_server.name, &ports),
         )?,
-        // Queues beyond the number of reactors would only share reactors. The minimum of 8 still gives a small host one queue for
-        // each processor.
+        // Offer an NVMe host one I/O queue for each data reactor, because more queues would only share reactors. Offer at least
+        // 8, so that a small host still gets a queue for each of its processors.
         queues_max: u16::try_from(this_server.data.handles().len())
             .unwrap_or(u16::MAX)
             .clamp(8, 64),
@@ -121,7 +121,8 @@ pub fn all(
         nvme,
     });
 
-    // Before any portal serves, unfinished fences continue, and the logins of fenced members are refused.
+    // Start the fence domains before any portal serves. That resumes unfinished fences, and makes the portals refuse the logins
+    // of members that are fenced with the method `fabric`.
     let (starting, served) = (Arc::clone(&units.domains), Arc::clone(&service));
     on_reactor(control, move || async move {
         starting.start(&served).await;
@@ -171,7 +172,8 @@ pub fn all(
     })
 }
 
-/// Binds the portals of the command line, with the target ports that the pool knows them by.
+/// Binds the iSCSI portals that the command line names. Each portal gets the target port number that the pool remembers for its
+/// address.
 fn bind_portals(
     this_server: &ThisServer,
     pool: &Arc<Pool<Disk>>,
@@ -194,14 +196,16 @@ fn bind_portals(
         }
     };
     let mut ports = stored.clone();
-    // A server that has only ever been a standby has no earlier portals of this pool to learn target ports from.
+    // Whether this server may have served the pool before. Only then can the portals in its event log tell which target ports it
+    // used; a server that has only ever been a standby has no such portals.
     let has_served = || {
         let mut kinds = ["head-serves", "head-joined", "machine-joined"].into_iter();
         stored == TargetPorts::default()
             || kinds.any(|it| event_log::has_kind(this_server.state, it))
     };
     if has_pool && !ports.knows(server) && has_served() {
-        // Use the portals of the last run, from the event log: the operator may have changed the portals during the upgrade.
+        // An older version served here, and numbered the target ports by the order of its portals. Take that order from the event
+        // log, not from the command line: the operator may have changed the portals during the upgrade.
         ports.learn_positions(
             server,
             &event_log::last_portals(this_server.state),

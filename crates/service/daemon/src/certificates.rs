@@ -38,7 +38,7 @@ struct Known {
     certificate: Certificate,
     /// The address from which it was last used.
     at: Option<String>,
-    /// When it was last used, or else issued.
+    /// When the certificate was last used. If no use is known, when it was issued.
     latest: Timestamp,
     /// Whether the pool's CA issued the certificate. The pool's record then decides whether it is still valid.
     is_of_pool: bool,
@@ -86,7 +86,8 @@ impl Certificates {
         }
     }
 
-    /// Reads the daemon's own certificates when they come into force, and warns about those that expire soon.
+    /// Reads the daemon's own certificate and CA files, at the start or after a reload. Warns about certificates that expire
+    /// soon.
     ///
     /// # Errors
     /// A file cannot be read.
@@ -192,8 +193,9 @@ impl Certificates {
         all
     }
 
-    /// The members that would be unable to fence if the pool had the settings `https` and also refused the entry `more`. Maps
-    /// `DOMAIN/MEMBER` to the reason. Covers only the domains in which some member has a certificate of the pool's CA.
+    /// Returns the domain members whose fence agents could not use the pool if it had the HTTPS settings `https`, and also
+    /// refused the certificate name or serial number `more`. Maps `DOMAIN/MEMBER` to the reason. Covers only the domains in which
+    /// some member has a certificate of the pool's CA.
     pub fn unable_to_fence(
         &self,
         https: &Https,
@@ -274,8 +276,9 @@ impl Certificates {
     }
 }
 
-/// Returns a message about a server that fence agents cannot reach at any of the `known` addresses. Returns `None` if they reach
-/// all servers, or if `known` is empty, because nothing is known about the agents then.
+/// Looks for a server that listens on none of the `known` addresses, which fence agents are known to use. Returns a message about
+/// that server. Returns `None` if there is no such server, or if `known` is empty, because nothing is known about the agents
+/// then.
 fn unreached(https: &Https, known: &[IpAddr]) -> Option<String> {
     let mut servers = https.servers.iter().filter(|it| it.problems.is_empty());
     let server = servers

@@ -7,7 +7,8 @@ use cluster::active::credentials::older_server;
 use credentials::{Credentials, Sharing};
 use event_log::writer::EventLog;
 
-/// Lets a server handle the commands on alerts, tokens and CHAP accounts, through its method `with_credentials`.
+/// Implements the commands on alerts, tokens and CHAP accounts for the type `$server`. That type must have a method
+/// `with_credentials`, which supplies the `Commands` that run them.
 macro_rules! handles_credentials {
     ($server:ident) => {
         handles_credentials!($server: AlertAdd AlertList AlertTest AlertRemove TokenAdd TokenList TokenRemove ChapAdd ChapList ChapRemove);
@@ -36,11 +37,11 @@ pub enum SharingRole {
     Standby,
 }
 
-/// Carries the commands out, on the active server or on a standby.
+/// Runs the commands on alerts, tokens and CHAP accounts, on the active server or on a standby.
 pub struct Commands<'a> {
     /// The credentials that the commands change.
     pub credentials: &'a Credentials,
-    /// Merges this server's copy with the pool.
+    /// Merges this server's copy of the credentials with the pool's copy.
     pub share: &'a dyn Fn() -> Result<Sharing, Failure>,
     /// This server's role in the pool.
     pub role: SharingRole,
@@ -90,7 +91,8 @@ api::handles! { Commands<'_> (self, operator, sink):
     TokenAdd { name, role, lifetime_s } => {
         let end = |seconds| jiff::Timestamp::now().checked_add(std::time::Duration::from_secs(seconds));
         let expires = lifetime_s.map(end).transpose().map_err(|_| Failure::usage("a token cannot last that long"))?;
-        // A token that only this standby has would work on no other server, and the pool may already have a token of that name.
+        // A standby must first merge its credentials with the pool's. A token that only this standby has would work on no other
+        // server, and the pool may already have a token of that name.
         if self.role == SharingRole::Standby && (self.share)()? != Sharing::Stored {
             return Err(older_server());
         }
@@ -179,7 +181,8 @@ impl Commands<'_> {
         }
     }
 
-    /// Shares a change. It fails if the change is not durable, or if `other_servers_need_it` and the pool has not stored it.
+    /// Sends a change of the credentials to the pool. Fails if the change is saved neither in the pool nor in the state
+    /// directory. With `other_servers_need_it`, a server of a shared pool also fails if the pool has not stored the change.
     fn finish(&self, other_servers_need_it: bool) -> Result<(), Failure> {
         let failure = match (self.share)() {
             Ok(Sharing::Stored) => return Ok(()),

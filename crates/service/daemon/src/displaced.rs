@@ -1,4 +1,7 @@
-//! Saves a block in the state directory before it is replaced with the version of another copy that passes the old checksum.
+//! Saves a data block as a file in the state directory before a repair overwrites it.
+//!
+//! This is for a block whose copies disagree after a crash. The pool then chooses the version of one copy, for example the one
+//! that matches the block's checksum from before the crash. The file keeps the version that is overwritten.
 
 use std::fs::{DirBuilder, File};
 use std::io;
@@ -68,7 +71,7 @@ fn may_save(
     state == Encryption::Encrypted || !is_required && disks.all(|it| it != Encryption::Encrypted)
 }
 
-/// Returns the path of the new file, which only the daemon's user can read.
+/// Writes `data` to a new file that only the daemon's user can read, and returns the file's path.
 fn write(state: &Path, name: &str, data: &[u8]) -> io::Result<String> {
     host::state_file::worker::check(state)?;
     let (folder, now) = (state.join(FOLDER), jiff::Timestamp::now().as_millisecond());

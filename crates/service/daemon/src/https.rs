@@ -1,4 +1,5 @@
-//! The ports that this server opens under the pool's CA. They follow [the pool's HTTPS settings](cluster::https).
+//! The listeners for HTTPS and for fence agents, which use a certificate from the pool's CA. They are opened and closed according
+//! to [the pool's HTTPS settings](cluster::https).
 //!
 //! Each address has listeners of its own. A wildcard address would collide with the web UI on loopback, and one busy address
 //! would then prevent listening on all others. The server's certificate exists only in memory. It is issued again when the
@@ -23,7 +24,7 @@ use server::web;
 use tls::certificates::{Pair, is_address};
 use tls::pool_ca::Configs;
 
-/// How often the addresses of this server are listed, and a port that was busy is tried again.
+/// How often this server's IP addresses are listed again, and a port that was in use is tried again.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 const RENEW_AFTER: Duration = Duration::from_secs(30 * 86_400);
 /// The most addresses to listen on. Each address costs two threads, and a Kubernetes node can have thousands of addresses.
@@ -31,15 +32,15 @@ const MOST_ADDRESSES: usize = 32;
 
 /// The settings and the command handler for the HTTPS listeners.
 pub struct Web {
-    /// Carries the commands out.
+    /// Runs the commands that arrive over HTTPS.
     pub handler: Arc<dyn Handler>,
-    /// Admits the clients.
+    /// The API tokens that authenticate the clients.
     pub tokens: Arc<Tokens>,
     /// `--public-url`.
     pub public_url: Option<WebAddress>,
 }
 
-/// This server's certificate, and what it was made for.
+/// This server's TLS certificate, with the CA, the names and the time that it was issued with.
 struct Issued {
     ca: String,
     names: Vec<String>,
@@ -79,7 +80,7 @@ struct Orders {
     has_thread: bool,
     has_news: bool,
     is_closed: bool,
-    /// Admits fence agents. Only the active server has it.
+    /// Decides which fence agents may connect to the agent port. `None` unless this server is active.
     guard: Option<Arc<dyn Guard>>,
 }
 
@@ -112,7 +113,8 @@ impl Ports {
         ports
     }
 
-    /// Also opens the agent port, because this server is active.
+    /// Opens the port for fence agents in addition to HTTPS. Called when this server becomes active. `guard` decides which agents
+    /// may connect.
     pub fn admit_agents(self: &Arc<Self>, guard: Arc<dyn Guard>) {
         self.orders.lock().guard = Some(guard);
         self.wake();

@@ -1,8 +1,8 @@
 //! The daemon: brings the pool up, serves its volumes, answers the control socket, and shuts down cleanly.
 //!
-//! Startup has three stages. [`wait_for_pool`] opens the pool, or stands by for it. [`assemble`] builds what serves it.
-//! [`running`] admits initiators and operators until the daemon is told to stop.
-// The pool's futures are nested almost as deeply as the compiler allows by default.
+//! Startup has three stages. [`wait_for_pool`] opens the pool, or stands by for it. [`assemble`] builds the parts that serve the
+//! pool. [`running`] admits initiators and operators until the daemon is told to stop.
+// The compiler's default recursion limit is barely enough for the pool's deeply nested futures.
 #![recursion_limit = "256"]
 
 mod assemble;
@@ -93,8 +93,8 @@ pub fn run(state: &Path, args: ServeArgs, output: Output) -> Result<(), Failure>
         let event = Event::DaemonStopped {
             reason: failure.to_string(),
         };
-        // Do not record the same failure twice in a row. A start that is retried until the disks appear must not push the audit
-        // trail out of the log.
+        // Do not record the same failure twice in a row. If the start is retried until the disks appear, the repeated failures
+        // would otherwise push older events out of the log.
         if event_log::last(state).as_ref() != Some(&event) {
             log.record(event);
         }
@@ -105,7 +105,7 @@ pub fn run(state: &Path, args: ServeArgs, output: Output) -> Result<(), Failure>
         restart::end_wait();
     }
     let ended = result?;
-    // Gives `events --follow` the time to receive the last event.
+    // Wait briefly for the requests in progress, so that a client of `events --follow` receives the last event.
     ended.server.settle(Duration::from_secs(1));
     match ended.again {
         Some(reason) => restart::start_again(&reason),

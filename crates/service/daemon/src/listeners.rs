@@ -22,9 +22,9 @@ use crate::support::WithSupport;
 pub struct Listeners {
     /// The control socket.
     pub control: Server,
-    /// HTTP, if it was asked for and can be served.
+    /// The HTTP server, if `--http` was given and the server could be started.
     pub http: Option<web::server::Server>,
-    /// Why HTTP cannot be served, if it was asked for.
+    /// Why the HTTP server could not be started, although `--http` was given.
     pub without_http: Option<Failure>,
     /// HTTPS and the agent port under the pool's own CA.
     pub https: Arc<Ports>,
@@ -87,7 +87,7 @@ impl Listeners {
             health: health.and_then(Result::ok),
             http: server,
             without_http,
-            // Opened last, so that the addresses that the operator gave with `--http` get their ports first.
+            // Open the HTTPS listeners last, so that they cannot take a port that the operator has named with `--http`.
             https: open_https(Web {
                 handler,
                 tokens: Arc::clone(tokens),

@@ -1,4 +1,5 @@
-//! The locked disks of a daemon that does not serve the pool. The active server reports those of all servers.
+//! Finds the encrypted disks that are still locked, for a daemon that does not serve the pool. A daemon that serves the pool does
+//! not use this module: it reports the locked disks of all servers itself.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,12 +10,12 @@ use disks::disk::lent;
 use disks::encryption::locks::Locks;
 use jiff::Timestamp;
 
-/// This computer's paths that are locked, and what each waits for.
+/// The paths of this computer's locked disks, each with a message that says what must happen before the disk can be used.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LockedDisks(pub BTreeMap<PathBuf, String>);
 
 impl LockedDisks {
-    /// Finds the locked disks among `paths`, according to the record in the state directory `state`.
+    /// Finds the locked disks among `paths`. The state directory `state` records which LUKS containers lie below each path.
     pub fn among(state: &Path, paths: impl IntoIterator<Item = PathBuf>) -> Self {
         let locks = Locks::of(state);
         let awaited = |path: PathBuf| locks.awaited(&path).map(|reason| (path, reason));

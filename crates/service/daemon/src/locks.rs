@@ -17,7 +17,7 @@ pub struct ChangeLocks {
     volumes: Locks<String>,
 }
 
-/// The right to change some volumes. The pool is not imported or exported meanwhile.
+/// A guard that holds the locks of some volumes. While it exists, the pool cannot be imported or exported.
 pub struct Changing<'a> {
     _pool: RwLockReadGuard<'a, ()>,
     _volumes: Vec<MutexGuardArc<()>>,
@@ -42,13 +42,14 @@ impl ChangeLocks {
         self.pool.alone()
     }
 
-    /// Locks these names, whether or not such volumes exist. A volume that grows can hold its lock for hours.
+    /// Locks the volumes with these names against other commands, whether or not the volumes exist. This may wait for hours,
+    /// because a command that grows a volume can hold its lock that long.
     pub fn change_volumes<'a>(
         &self,
         names: impl IntoIterator<Item = &'a str>,
     ) -> Result<Changing<'_>, Failure> {
         let pool = self.shared()?;
-        // Each name once, and always in the same order, so that two commands cannot wait for each other.
+        // Lock each name once, and always in sorted order, so that two commands cannot deadlock.
         let names = BTreeSet::from_iter(names).into_iter();
         Ok(Changing {
             _pool: pool,
@@ -81,7 +82,7 @@ impl<K: Eq + Hash> Locks<K> {
     pub fn of(&self, key: K) -> Lock {
         let mut locks = self.0.lock();
         if locks.len() == locks.capacity() {
-            // Drops the unused locks before the table grows.
+            // Drop the unused locks before the hash map has to grow.
             locks.retain(|_, lock| Arc::strong_count(lock) > 1);
         }
         Arc::clone(locks.entry(key).or_default())

@@ -77,7 +77,7 @@ pub fn may_use(
         && access_of(target, volume, &session.initiator) != Access::None
 }
 
-/// What an initiator may do with a volume.
+/// The access that `initiator` has been granted to `volume`. `Access::None` if the volume is hidden or not served.
 pub fn access_of(target: &Target<Disk>, volume: &Volume<Disk>, initiator: &str) -> Access {
     let unit = target
         .logical_unit(volume.lun())

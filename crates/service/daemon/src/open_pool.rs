@@ -23,7 +23,7 @@ use volume_manager::{DeviceSource, Pool, PoolError, Server};
 
 use crate::locked_disks::LockedDisks;
 
-/// How long a start waits for the labels before it opens the pool.
+/// How long a start waits to read a device's label, when it checks that the device belongs to this pool.
 const LABEL_PATIENCE: Duration = Duration::from_secs(10);
 
 /// The kernel's identity of this boot.
@@ -135,7 +135,7 @@ fn leave_out_foreign(
         let reads = disks.into_iter().map(|disk| {
             boxed(async move {
                 let label = identify(disk.to_string(), disk, reactor::clock());
-                // A label that cannot be read now is judged when the pool is opened.
+                // Keep a device whose label cannot be read now. Opening the pool checks its label again.
                 let label = reactor::timeout(LABEL_PATIENCE, label).await.ok()?.ok()?;
                 Some(label.pool)
             })
@@ -173,7 +173,8 @@ fn assemble_settled(
             let settled = |entry: &Entry| !entry.unsettled;
             let expected = list.entries().iter().any(settled);
             if expected && !opened.iter().any(|device| settled(&device.entry)) {
-                // The list has settled devices, but none of them could be opened. Starting with an empty pool would hide that.
+                // The list also has devices that were not joining or leaving, but none of those could be opened. Fail, because a
+                // second attempt would start with an empty pool and hide the problem.
                 return Err(cannot_open(&error));
             }
             let pool = assemble(list, opened, server, control, |device| {
@@ -228,8 +229,8 @@ fn assemble(
     })
 }
 
-/// Resolves the joins and removals that a crash interrupted. An unsettled device stays in the list if the pool has it, and is
-/// removed from the list otherwise.
+/// Resolves the additions and removals of devices that a crash interrupted; their entries are marked `unsettled`. Such a device
+/// stays in the list if the pool has it, and is removed from the list otherwise.
 fn settle(
     list: &mut DeviceList,
     opened: &[Opened],

@@ -27,7 +27,8 @@ pub struct Offline {
 }
 
 impl Offline {
-    /// Opens the devices, and examines what is left of their pool. `from` is one of `paths`.
+    /// Opens the devices at `paths`, and examines what is left of their pool. `from` chooses the device whose copy of the
+    /// configuration is used; it must be one of `paths`.
     ///
     /// # Errors
     /// [`api::failure::FailureKind::Busy`] if another process has a device open, and the errors of [`Recovery::survey`].
@@ -94,7 +95,8 @@ fn open_devices(
     };
     let runtime = Runtime::start(&config)
         .map_err(|error| Failure::failed(format!("no reactor can be started: {error}")))?;
-    // A new identity, so that no login ends the session of a daemon that has the disk.
+    // Use a new identity as an iSCSI initiator. A login with a daemon's identity would end that daemon's session to the same
+    // disk.
     let server = Server {
         computer: rustix::system::uname()
             .nodename()

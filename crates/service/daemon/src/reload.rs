@@ -19,7 +19,7 @@ use crate::certificates::Certificates;
 pub struct Files<'a> {
     /// `--chap-file`.
     pub chap: Option<&'a Path>,
-    /// `--tls-cert` and its companions.
+    /// The TLS files: `--tls-cert`, `--tls-key` and `--tls-ca`.
     pub identity: Option<&'a Identity>,
     /// Combines the accounts of the CHAP file with those of the pool.
     pub credentials: &'a Credentials,
@@ -31,7 +31,7 @@ pub struct Files<'a> {
     pub certificates: &'a Certificates,
     /// The client that calls other daemons with the certificate.
     pub remote: Option<&'a RemoteClient>,
-    /// Records the outcome.
+    /// The event log, which records whether each reload succeeded.
     pub log: &'a EventLog,
 }
 
@@ -57,7 +57,8 @@ impl Files<'_> {
         notify::notify("READY=1");
     }
 
-    /// Replaces the certificate in the listeners and in the client. If any file is invalid, none of them changes.
+    /// Reads the TLS files again, and passes them to the agent port, the HTTP server and the client that calls other daemons. If
+    /// any file is invalid, all three keep their previous certificate.
     fn certificates(&self, identity: &Identity) -> Result<(), Failure> {
         let (server, client, web) = (identity.server()?, identity.client()?, identity.web()?);
         self.certificates.use_own(identity)?;

@@ -33,8 +33,8 @@ pub struct Running<'a> {
 }
 
 impl<'a> Running<'a> {
-    /// Admits operators and initiators, and reports that the daemon is ready. A former standby passes its open `listeners`, and
-    /// has already printed that it is ready.
+    /// Admits operators and initiators, and reports that the daemon is ready. If this daemon was a standby, `listeners` are the
+    /// operator listeners that it already has open, and it does not print `ready` a second time.
     pub fn open(
         this_server: &'a ThisServer,
         assembled: Assembled,
@@ -48,7 +48,8 @@ impl<'a> Running<'a> {
         if (!is_takeover || this_server.args.wait_for_sites)
             && operations.replicas.has_primary_groups()
         {
-            // The other site may have been promoted meanwhile. Its answer then changes these volumes, so they must be open first.
+            // This site is the primary of some replica groups, but the other site may have been promoted while this daemon was
+            // down. So ask the other site first. Its answer may change the groups' volumes, so wait until the volumes are open.
             operations.wait_until_open()?;
             operations
                 .replicas
@@ -106,7 +107,8 @@ impl<'a> Running<'a> {
             after_crash,
         });
         restart::end_wait();
-        // Guests are served meanwhile. Signals are not handled, because a pool must not be closed while it opens volumes.
+        // Report that the daemon is ready, and wait until all volumes are open. Guests are already served during the wait.
+        // Signals are handled only afterwards, because a pool must not be closed while it opens volumes.
         notify::notify("READY=1");
         while !operations.opens_within(Duration::from_secs(10))? {
             notify::extend_timeout();
@@ -203,8 +205,8 @@ impl<'a> Running<'a> {
                 Order::Look => {}
             }
         };
-        // Do not send this before a restart. After STOPPING=1, systemd kills the process when its stop timeout expires, even if
-        // the process has restarted meanwhile.
+        // Do not send STOPPING=1 to systemd before a restart. After that message, systemd kills the process when its stop timeout
+        // expires, even if the process has restarted meanwhile.
         if !again {
             notify::notify("STOPPING=1");
         }
@@ -214,8 +216,8 @@ impl<'a> Running<'a> {
         })
     }
 
-    /// Shuts down, and leaves the pool to the server with the key `heir`. Returns the control server, which may still be sending
-    /// replies.
+    /// Shuts down, and records on the devices that the server with the key `heir` should take over (0 means any server). Returns
+    /// the control server, which may still be sending replies.
     fn stop(self, reason: &str, heir: u64) -> Result<Server, Failure> {
         let (this_server, operations) = (self.this_server, &self.operations);
         role::handle(role::Input::Leave);
@@ -254,7 +256,7 @@ impl<'a> Running<'a> {
     }
 }
 
-/// Starts to watch the daemon's certificate, and opens the agent port if there is one.
+/// Starts to track when the daemon's certificate expires. Opens the port for fence agents if `--api` was given.
 fn use_certificate(
     this_server: &ThisServer,
     operations: &Arc<Operations>,
@@ -282,7 +284,7 @@ fn use_certificate(
 
 /// How long the devices may take for the last flushes.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(60);
-/// How long the devices may take to store that no server serves them any more.
+/// How long a stopping daemon waits for the devices to record that no server is active.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Flushes all data, and records a clean stop on the devices.
@@ -290,7 +292,8 @@ fn close(background: &Handle, pool: Arc<Pool<Disk>>) -> Result<(), Failure> {
     let closed = on_reactor(background, move || async move {
         let closed = reactor::timeout(CLOSE_PATIENCE, pool.close()).await;
         if let Ok(Ok(())) = closed {
-            // A failure is harmless: the other servers then take over after they see that the serving mark has stopped changing.
+            // Record on the devices that no server is active. A failure is harmless: the other servers then take over after they
+            // see that the serving mark has stopped changing.
             let _ = reactor::timeout(LEAVE_PATIENCE, servers::leave(&pool)).await;
         }
         closed

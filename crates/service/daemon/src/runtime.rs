@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use logical_unit::{LocalFuture, Runtime};
 use reactor::{sleep, spawn_detached};
 
-/// The reactor of the calling thread.
+/// Spawns tasks and runs timers on the reactor of the calling thread.
 pub struct Reactors;
 
 impl Runtime for Reactors {

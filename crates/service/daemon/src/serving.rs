@@ -1,8 +1,9 @@
 //! The only code that updates the logical units to match the pool.
 //!
 //! A command commits its change, and then brings the logical unit *in line*: the unit is added, replaced, removed or updated to
-//! match the pool and the fence domains. The caller names only the volume, so any code may call at any time. The daemon's
-//! periodic tasks do so every few seconds. That covers a commit which proved durable after it was reported as failed.
+//! match the pool and the fence domains. The caller names only the volume and not the change, so any code may make the call at
+//! any time. The daemon's periodic tasks make it every few seconds. That also applies a commit that was reported as failed, but
+//! turned out to be durable.
 //!
 //! When such a call returns, no initiator that lost access by the change has I/O in flight.
 
@@ -48,7 +49,7 @@ pub struct Serving {
     held: Locks<u16>,
 }
 
-/// The right to change a volume's logical unit and its access. Other changes wait.
+/// A guard that allows its owner to change a volume's logical unit and its access. Other such changes wait until it is dropped.
 pub struct Held {
     serving: Arc<Serving>,
     volume: Volume,
@@ -61,8 +62,9 @@ impl Held {
         &self.volume
     }
 
-    /// Like [`Serving::bring_in_line`], but updates only the logical unit's presence and access. It skips the flush after a
-    /// change of the write mode, which may wait for a device and takes no access away.
+    /// Like [`Serving::bring_in_line`], but only adds or removes the logical unit and updates who may access it. It skips the
+    /// flush that follows a change from cached to durable writes, because that flush may wait for a device and takes no access
+    /// away.
     pub fn bring_in_line(&self) -> Result<Done, Failure> {
         let volume = Arc::clone(&self.volume);
         self.serving.run(move |serving| async move {
@@ -86,7 +88,7 @@ impl Held {
 }
 
 impl Serving {
-    /// Nothing is served yet.
+    /// Creates a `Serving` without adding any logical unit. [`Serving::serve_all`] adds them.
     pub fn new(
         control: Handle,
         pool: Arc<Pool<Disk>>,
@@ -121,12 +123,12 @@ impl Serving {
         }
     }
 
-    /// As [`Serving::hold`], for the volume `name`. A caller that also locks the name must do that first. A fence takes only this
-    /// lock, so it never waits for a volume to grow.
+    /// As [`Serving::hold`], for the volume `name`. A caller that also needs the lock on the volume's name (`ChangeLocks`) must
+    /// take that lock first. A fence does not take the name's lock, so it never waits for a command that grows the volume.
     pub fn hold_named(self: &Arc<Self>, name: &str) -> Result<Held, Failure> {
         loop {
             let held = self.hold(lookup::volume(&self.pool, name)?);
-            // The previous holder of the lock may have given the name to another volume.
+            // While this call waited for the lock, another command may have given the name to a different volume. Then try again.
             if Arc::ptr_eq(&lookup::volume(&self.pool, name)?, held.volume()) {
                 return Ok(held);
             }
@@ -173,8 +175,8 @@ impl Serving {
 
     /// Starts to update the logical units of `luns` to match the pool, and removes from `luns` those that already match.
     ///
-    /// Skips a volume that a command is changing: `is_free` returns whether no command is changing the volume of a name. Does not
-    /// wait for the updates, because an initiator that loses access may have I/O that hangs.
+    /// Skips a volume that a command is changing: `is_free` gets a volume's name, and returns true if no command is changing it.
+    /// Does not wait for the updates, because an initiator that loses access may have I/O that hangs.
     pub fn look_after(
         self: &Arc<Self>,
         luns: &mut BTreeSet<u16>,
@@ -186,7 +188,8 @@ impl Serving {
         luns.retain(|lun| !self.held.is_idle(lun) || !self.is_in_line(*lun));
         for lun in luns.iter().copied() {
             let served = || Some(Arc::clone(self.target.logical_unit(lun)?.volume()));
-            // If the LUN was given to another volume, use the new volume.
+            // Prefer the volume that the pool has at this LUN now. If the pool has none, use the volume that is still served
+            // there, so that its logical unit is removed.
             let Some(volume) = self.pool.volume_at(lun).or_else(served) else {
                 continue;
             };
@@ -274,7 +277,7 @@ impl Serving {
                 }
             }
         };
-        // Do the updates that never wait first, and those that may wait for a device last.
+        // Update the capacity and the rate limits first, because those never wait. The later updates may wait for a device.
         self.target.capacity_changed(lun);
         self.target.limits_changed(lun);
         if self.is_in_line(lun) {
@@ -307,9 +310,11 @@ impl Serving {
             .is_some_and(|now| now.record().replica.is_some());
         let Some(now) = now.filter(|_| !is_replica) else {
             self.target.forget_withdrawn(lun);
-            // Keep the policy of a replica: if the replica is about to be served, the policy already has its fences.
+            // Forget the volume's grants and fences in the target, unless the volume is a replica. A replica may be about to be
+            // served, and the target then already holds the fences that it must start with.
             if !is_replica {
-                // No initiator can use the volume, so there is no I/O to wait for.
+                // The result can be ignored. The logical unit was removed above, so no initiator has I/O that the call must wait
+                // for.
                 let _ = self.target.forget_policy(uuid).await;
             }
             return Ok(if was_served {
@@ -346,8 +351,8 @@ impl Serving {
         }
         let names: Vec<String> = devices.into_iter().map(|device| device.name).collect();
         let names = names.join(" or ");
-        // A write that is abandoned may still reach its copy later. So advise failing the device only if the volume has another
-        // copy, or if only the keys are affected.
+        // A write that has timed out (is *abandoned*) may still reach the device later. So advise failing the device only if the
+        // volume has another copy, or if only the keys are affected.
         let can_do_without = error == RemoveError::KeysNotWritten || map.plexes() > 1;
         let advice = match can_do_without {
             true => format!("if {names} no longer responds, run: ringfence device fail NAME"),
@@ -457,7 +462,8 @@ mod tests {
         }
     }
 
-    /// A change without notice to the target stands for a commit that is reported as failed, and later proves durable.
+    /// The test changes the pool without telling the target. That simulates a commit that is reported as failed, but turns out to
+    /// be durable.
     #[test]
     fn logical_units_follow_what_nobody_told_the_target() {
         let dir = tempfile::tempdir().unwrap();
@@ -522,7 +528,8 @@ mod tests {
         runtime.shutdown();
     }
 
-    /// Linux removes a disk as soon as its namespace is not listed.
+    /// The LUN must stay listed while its logical unit is replaced, because a Linux NVMe host removes a disk as soon as its
+    /// namespace is not listed.
     #[test]
     fn a_volume_stays_listed_while_it_is_reopened() {
         let dir = tempfile::tempdir().unwrap();
@@ -558,7 +565,8 @@ mod tests {
         runtime.shutdown();
     }
 
-    /// An initiator may have got its access back while the pool was served elsewhere.
+    /// An export must clear the fences in the target, because a fenced initiator may be unfenced while the pool is served
+    /// elsewhere.
     #[test]
     fn who_was_fenced_is_forgotten_with_the_pool() {
         let dir = tempfile::tempdir().unwrap();

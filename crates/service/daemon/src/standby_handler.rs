@@ -37,7 +37,7 @@ use crate::locked_disks::LockedDisks;
 /// How long after a switchover this server may need to see the heartbeat of the new active server.
 const SUCCESSOR_PATIENCE: Duration = Duration::from_secs(2);
 
-/// Answers for a standby.
+/// Handles commands while this server is a standby.
 pub struct StandbyHandler {
     /// The last result of the check for this server's own locked disks.
     pub locked: Reading<Option<Problem>>,
@@ -51,13 +51,13 @@ pub struct StandbyHandler {
     pub orders: Mutex<Orders>,
     /// The event log.
     pub log: EventLog,
-    /// Its copy of the tokens, webhooks and CHAP accounts.
+    /// This server's copy of the tokens, webhooks and CHAP accounts.
     pub credentials: Arc<Credentials>,
-    /// Its copy of the settings for HTTPS, and the key of the pool's CA.
+    /// This server's copy of the settings for HTTPS, and the key of the pool's CA.
     pub https: Arc<cluster::https::PoolHttps>,
-    /// Its links to other servers.
+    /// This server's links to the other servers.
     pub links: Arc<Links>,
-    /// What the checks of the links have found.
+    /// The results of the periodic checks of the links to the other computers.
     pub probes: Arc<Probes>,
 }
 
@@ -99,7 +99,7 @@ impl StandbyHandler {
         with_alerts(health, &self.credentials.facts())
     }
 
-    /// The problem of this server's own disks that are locked.
+    /// A health problem that names this server's encrypted disks that are still locked. `None` if there are none.
     fn locked_disks(&self) -> Option<Problem> {
         let view = self.view();
         self.locked
@@ -123,7 +123,8 @@ impl StandbyHandler {
     /// Advice for the operator if this server cannot reach a majority of the pool's computers.
     fn way_back(&self) -> Option<String> {
         let advice = unserved::advice(&self.links, &self.probes, &self.votes_while_unserved()?)?;
-        // Nobody should be told to recover a pool whose disks are only locked.
+        // If disks are locked, advise unlocking them instead. The usual advice may be to recover the pool, which locked disks do
+        // not need.
         Some(match self.locked_disks() {
             Some(_) => "unlock this server's disks; 'ringfence health' names them".to_owned(),
             None => advice,
@@ -173,8 +174,8 @@ impl StandbyHandler {
         Ok(plan)
     }
 
-    /// This standby's health. In a pool of local disks the result includes the active server's problems, because operators use it
-    /// to decide whether a computer may be stopped.
+    /// This standby's health. In a pool of local disks the result includes the active server's problems, because operators look
+    /// at health to decide whether a computer may be stopped.
     fn health_of_pool(&self) -> Health {
         let (own, view) = (self.health(), self.view());
         if !self.links.is_in_pool() {
@@ -257,7 +258,8 @@ impl StandbyHandler {
         Reply::from_answer(self.pass_on(command.into(), &operator, &mut NoFrames)?)
     }
 
-    /// Waits briefly if the pool has only just been closed. The next server may already be active, before this one has seen it.
+    /// In a pool of local disks, waits briefly for a new active server if the previous one has only just closed the pool. The new
+    /// server may already be active, although this standby has not seen its heartbeat yet.
     fn wait_for_successor(&self) {
         let is_awaited = || {
             let view = self.view.lock();

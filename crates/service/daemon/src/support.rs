@@ -1,7 +1,7 @@
 //! Collects the support file, in the same way on an active server, a standby and a witness.
 //!
-//! It reads no state file and no record of the pool. Its sections are the log and the replies of ordinary commands, and none of
-//! those has a secret. A new section has to keep that rule.
+//! This module reads no state file and no record of the pool. The support file's sections are the daemon's log and the replies of
+//! ordinary commands, and none of those contains a secret. A new section must not contain one either.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, mpsc};
@@ -17,10 +17,11 @@ use api::serve::ServeArgs;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-/// How long the sections may take together. Health answers within half of that, even while the pool hangs.
+/// How long collecting all sections of the support file may take. The command `health` answers within half of that time, even
+/// while the pool hangs.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// The size of all sections together. A client reads no reply of more than [`api::line::LINE_MAX_BYTES`].
+/// The size limit for all sections together. It is below [`api::line::LINE_MAX_BYTES`], the largest reply that a client reads.
 const MAX_BYTES: usize = 15 << 20;
 
 /// The name of each section, and the request that fills it.
@@ -84,7 +85,7 @@ pub struct WithSupport {
 }
 
 impl WithSupport {
-    /// `handler` fills the sections.
+    /// Wraps `handler`, which runs the commands whose replies become the sections of the support file.
     pub fn new(handler: Arc<dyn Handler>, args: &ServeArgs) -> Self {
         Self {
             handler,
@@ -134,7 +135,8 @@ pub fn not_passed_on() -> Failure {
     )
 }
 
-/// Each section has its own thread, because the file is needed most while a part of the daemon hangs.
+/// Collects the sections of the support file, and gives up on those that take longer than `patience`. Each section has its own
+/// thread, because the file is needed most while a part of the daemon hangs.
 fn collect(handler: &Arc<dyn Handler>, operator: &Operator, patience: Duration) -> SupportFile {
     let (mut file, deadline) = (
         SupportFile::new(Timestamp::now()),
@@ -174,7 +176,7 @@ fn collect(handler: &Arc<dyn Handler>, operator: &Operator, patience: Duration) 
     file
 }
 
-/// Leaves the largest sections out, until the others have at most `max_bytes`.
+/// Removes the largest sections from `file`, until the remaining ones have at most `max_bytes` together.
 fn fit(file: &mut SupportFile, max_bytes: usize) {
     let sections = file.sections.iter();
     let by_size = BTreeSet::from_iter(

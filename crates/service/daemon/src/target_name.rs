@@ -12,8 +12,11 @@ use volume_manager::pool::{devices, documents};
 const KIND: &str = cluster::target_ports::KIND.kind;
 const NAME: &str = "name";
 
-/// Refuses a `given` name that ends with a comment, unless guests may already know the target by that name. A server of a shared
-/// pool may be taking over and must not fail here, so it uses the pool's stored name instead.
+/// Checks the `given` target name for a trailing comment, such as `iqn.x:a # lab`. systemd leaves such a comment in the value
+/// when it reads `RINGFENCE_TARGET_NAME` from an environment file.
+///
+/// A name with a comment is refused, unless guests may already know the target by that name. A server of a shared pool may be
+/// taking over and must not fail here. It gets `None` if the pool has a stored name, so that the stored name is used.
 pub async fn without_comment(
     pool: &Pool<Disk>,
     given: Option<String>,
@@ -28,7 +31,8 @@ pub async fn without_comment(
     };
     let kept = remembered(pool).await;
     let what = format!("the target's name ends with the comment {comment:?}");
-    // The first release did not store the name, so a pool with volumes and no stored name may already be known by this one.
+    // Keep the name if the pool has stored it. Also keep it if the pool has volumes but no stored name: the first release did not
+    // store the name, so guests may already use this one.
     if kept == given || (kept.is_none() && !pool.volumes().is_empty()) {
         tracing::warn!("{what}; it is kept, because guests may know the target by it");
         return Ok(given);

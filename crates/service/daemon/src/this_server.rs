@@ -45,7 +45,7 @@ pub struct ThisServer<'a> {
     pub log: &'a EventLog,
     /// Whether the daemon started as a server or the witness of a shared pool.
     pub is_shared: bool,
-    /// Its certificate, if it has one.
+    /// The daemon's TLS certificate, key and CA, if it has them.
     pub identity: Option<Identity>,
     /// The client that calls other daemons with that certificate.
     pub remote: Option<RemoteClient>,
@@ -53,27 +53,27 @@ pub struct ThisServer<'a> {
     pub server: Server,
     /// Opens devices.
     pub opener: Arc<Opener>,
-    /// Its links to the other servers of a pool that is made of local disks.
+    /// This server's links to the other servers, in a pool of local disks.
     pub links: Arc<Links>,
     /// Answers the requests that other servers send over the links.
     pub requests: Arc<Requests>,
-    /// Checks the links.
+    /// Checks periodically whether the other computers can be reached over the links.
     pub probes: Arc<Probes>,
-    /// Its name among servers.
+    /// This server's name in the pool.
     pub name: String,
-    /// The options that servers compare.
+    /// The command-line options that affect initiators and fence agents. The servers of a pool compare them with each other's.
     pub options: cluster::Options,
     /// Delivers the alerts.
     pub alerts: Arc<Alerts>,
-    /// Its tokens, webhooks and CHAP accounts.
+    /// This server's tokens, webhooks and CHAP accounts.
     pub credentials: Arc<Credentials>,
-    /// Its copy of the pool's settings for HTTPS, and the key of the pool's CA.
+    /// This server's copy of the pool's settings for HTTPS, and the key of the pool's CA.
     pub https: Arc<PoolHttps>,
     /// The control, background and heartbeat reactors.
     pub threads: Threads,
     // The runtimes are the last fields, so that a failed start drops them after everything that uses them.
     runtimes: [reactor::Runtime; 3],
-    /// The reactors of the connections.
+    /// The data reactors, which serve the guests' connections.
     pub data: reactor::Runtime,
 }
 
@@ -210,7 +210,7 @@ impl<'a> ThisServer<'a> {
         &self.threads.control
     }
 
-    /// Its identity as an iSCSI initiator.
+    /// This daemon's identity as an iSCSI initiator, for pool devices that are iSCSI LUNs.
     pub fn initiator(&self) -> cluster::proof::Initiator {
         cluster::proof::Initiator {
             name: self.opener.initiator_name().to_owned(),
@@ -227,7 +227,7 @@ impl<'a> ThisServer<'a> {
         }
     }
 
-    /// Opens the control socket and HTTP; `handler` answers.
+    /// Opens the listeners for operators, such as the control socket and HTTP. `handler` answers their requests.
     pub fn open_listeners(&self, handler: Arc<dyn Handler>) -> Result<Listeners, Failure> {
         let identity = self.identity.as_ref();
         Listeners::open(
@@ -262,8 +262,8 @@ impl<'a> ThisServer<'a> {
     }
 }
 
-/// How long an idle data reactor polls for work before it sleeps, as long as its recent waits were about this short. The time is
-/// longer than the gap between two commands of a client at queue depth 1, and longer than a CPU takes to wake up.
+/// How long an idle data reactor polls for work before it sleeps. It polls only while its recent waits were about this short. The
+/// time is longer than the gap between two commands of a client at queue depth 1, and longer than a CPU takes to wake up.
 const SPIN: Duration = Duration::from_micros(50);
 
 fn start_reactors(

@@ -26,16 +26,17 @@ use volume_manager::pool::servers;
 /// The handles of the three reactors.
 #[derive(Clone)]
 pub struct Threads {
-    /// Runs grants and fences. Nothing there may move data, or take longer in a larger pool.
+    /// Runs grants and fences. To keep fences fast, no task on this reactor may copy guest data, or take longer in a larger pool.
     pub control: Handle,
     /// Runs the keeper and the other operations on the pool.
     pub background: Handle,
-    /// Writes the serving marks on the devices. Nothing else may compute or block there.
+    /// Writes the serving marks on the devices. No other work may run on this reactor, because it could delay the heartbeat.
     pub heartbeat: Handle,
 }
 
 impl Threads {
-    /// Starts the reactors with the backend of `data`. They stop when their runtimes are dropped.
+    /// Starts the three reactors with the I/O backend of `data`, the configuration of the data reactors. They stop when their
+    /// runtimes are dropped.
     pub fn start(data: &Config) -> Result<(Self, [Runtime; 3]), StartError> {
         // Each runtime has its own threads for blocking calls, so a busy one cannot use up those of another.
         let start = |name: &str| {
@@ -158,7 +159,7 @@ mod tests {
         let _blocked = [&threads.control, &threads.background].map(block);
         let (lease, since) = (volume_manager::pool::servers::lease(&pool), reactor::now());
         lease.limit(true);
-        // Only a mark that is written after `since` can make the lease last until then.
+        // The lease reaches `later` only if the heartbeat thread writes a serving mark after `since`.
         let later = since + Duration::from_secs(3);
         assert!(!lease.is_in_force(later));
         threads.start_heartbeat(&pool);

@@ -16,7 +16,7 @@ use crate::runtime;
 use crate::serving::Serving;
 use crate::this_server::ThisServer;
 
-/// The logical units of a pool, and what keeps them up to date. No transport knows them yet.
+/// The logical units of a pool, and the parts that keep them up to date. No portal serves them yet.
 pub struct Units {
     pub audit: Arc<Audit>,
     pub target: Arc<Target<Disk>>,

@@ -1,4 +1,5 @@
-//! How a daemon gets its pool: it opens its own, or stands by for one that it shares.
+//! How a daemon gets its pool. A single server opens the pool directly. A server of a shared pool waits as a standby until it may
+//! become active.
 
 use std::sync::Arc;
 
@@ -92,7 +93,8 @@ impl ThisServer<'_> {
                 host::state_file::worker::drain(self.state);
                 files.devices = DeviceList::load(self.state)?;
                 if before.is_some() {
-                    // Another server has served since this daemon last ended, so a crash then says nothing about the pool now.
+                    // Another server has served the pool since this daemon last ran. If this daemon crashed back then, the crash
+                    // no longer affects the pool, so do not report it.
                     last_run::forget(self.state).map_err(|error| self.unmarked(&error))?;
                 }
                 Waited::Serves {
@@ -137,8 +139,8 @@ impl ThisServer<'_> {
         }
     }
 
-    /// Runs the daemon as a witness, which only lends its file to the servers. A computer that was removed from its pool waits
-    /// here too, until it is told to leave.
+    /// Runs the daemon as a witness, which only gives the servers access to the file that holds its vote. A computer that was
+    /// removed from its pool waits here too, until the operator runs `server leave` on it.
     fn be_witness(&self, signals: &mut Inbox) -> Result<Ended, Failure> {
         self.https.forget();
         let listeners = self.open_listeners(Arc::new(WitnessHandler {
@@ -178,7 +180,8 @@ impl ThisServer<'_> {
             })?;
             return self.say_ready();
         };
-        // The previous daemon gave up the pool and restarted on purpose, so it must not count as crashed.
+        // This process comes from a deliberate restart, in which the daemon gave up the pool. Remove the run mark, so that the
+        // restart is not reported as a crash.
         last_run::forget(self.state).map_err(|error| self.unmarked(&error))?;
         self.log.record(Event::Server(ServerEvent::ServerStandsBy {
             server: server.clone(),

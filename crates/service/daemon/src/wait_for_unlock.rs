@@ -31,13 +31,13 @@ use crate::witness_handler::{metrics_without_pool, status_without_pool};
 
 /// The pause between two checks for the awaited mount or the locked disks.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// The pause between two attempts to open the pool while the set of locked disks is unchanged. A disk that was not locked, but
-/// only appeared late, may have completed the majority.
+/// How often to try to open the pool while the set of locked disks is unchanged. A retry can succeed, because a disk that is not
+/// locked may have appeared late and completed the majority of the pool's devices.
 const TRY_EVERY: Duration = Duration::from_secs(15);
 /// How long the first start after a boot waits for all disks. Disks are unlocked one after another. The copies on a disk that is
 /// unlocked after the pool has opened are detached, and need a resync.
 const FOR_ALL: Duration = Duration::from_secs(30);
-/// How long the daemon must wait for disks before alerts report it. Every boot has a short wait.
+/// How long the daemon waits for locked disks before it sends alerts about them. A short wait is normal at every boot.
 const ALERT_AFTER: Duration = Duration::from_secs(60);
 
 /// Waits until the file system of the state directory is mounted. Returns false if the daemon is told to stop first.
@@ -78,7 +78,8 @@ impl ThisServer<'_> {
             let problem = locked.problem(Level::Critical, "the pool is not served", since);
             Health::new(problem.into_iter().collect(), "")
         };
-        // Wait for all disks only on the first start after a boot. If the daemon has only restarted, guests are waiting.
+        // Wait for all disks only on the first start after a boot. If the event log shows that the daemon has already run since
+        // the boot, guests are waiting for it, so open the pool without delay.
         let booted = since.checked_sub(since_boot()).ok();
         let has_run = event_log::last_time(self.state) > booted;
         let mut waiting: Option<(Listeners, Arc<LockedHandler>)> = None;
@@ -158,7 +159,7 @@ impl ThisServer<'_> {
     }
 }
 
-/// Answers for a server that waits for its disks.
+/// Handles commands while a single server waits for its encrypted disks to be unlocked.
 struct LockedHandler {
     state: PathBuf,
     log: EventLog,

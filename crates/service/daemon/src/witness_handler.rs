@@ -30,13 +30,13 @@ use crate::operations::stream_events;
 /// How long no server must have been active before the witness reports a problem. A takeover needs less time than this.
 const UNSERVED: Duration = Duration::from_secs(10);
 
-/// Answers for a witness, and for a computer that was removed from its pool.
+/// Handles commands on a witness, and on a computer that was removed from its pool.
 pub struct WitnessHandler {
     /// The state directory.
     pub state: PathBuf,
-    /// Its links.
+    /// This computer's links to the other computers of the pool.
     pub links: Arc<Links>,
-    /// What the checks of the links have found.
+    /// The results of the periodic checks of the links to the other computers.
     pub probes: Arc<Probes>,
     /// The channel that stops or restarts the daemon.
     pub orders: mpsc::Sender<Order>,

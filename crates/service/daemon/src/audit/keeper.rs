@@ -193,8 +193,8 @@ mod tests {
         ]
     }
 
-    /// Returns the log lines for all test events, while an operator works on the volumes or devices in `acting`. The lines lack
-    /// their number and time.
+    /// Returns the log lines for all test events, while an operator works on the volumes or devices in `acting`. Each line's
+    /// sequence number and time are cut off.
     fn logged(acting: &[&str]) -> Vec<String> {
         let dir = tempfile::tempdir().unwrap();
         let (log, thread) = EventLog::start(dir.path(), Limits::default()).unwrap();

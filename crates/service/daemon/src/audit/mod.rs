@@ -17,12 +17,12 @@ use logical_unit::{EventKind, EventSink};
 use portals::{RefusedLogin, SessionInfo, SessionObserver, Withheld};
 use reservation::{Cause, Fact, Key, Nexus};
 
-/// A key in JSON: `0x` and 16 digits.
+/// Formats a reservation key as in JSON output: `0x` and 16 hexadecimal digits.
 pub fn key_text(key: Key) -> String {
     format!("0x{:016x}", key.0)
 }
 
-/// An ISID in JSON: `0x` and 12 digits.
+/// Formats an iSCSI ISID as in JSON output: `0x` and 12 hexadecimal digits.
 pub fn isid_text(isid: [u8; 6]) -> String {
     format!("0x{}", hex::encode(isid))
 }
@@ -47,10 +47,10 @@ fn cause_name(cause: Cause) -> &'static str {
 /// Writes the audit trail. The daemon has one instance.
 pub struct Audit {
     log: EventLog,
-    /// Where each live nexus is logged in from.
+    /// The initiator's network address for each nexus that is logged in, by tenant and nexus.
     addresses: Mutex<HashMap<(Option<String>, Nexus), String>>,
-    /// The operator who is working on each volume or device. Meanwhile, events of the target or the keeper that no initiator
-    /// caused are attributed to that operator.
+    /// The operator whose command is changing each volume or device. While the command runs, the events about that volume or
+    /// device are attributed to the operator, unless an initiator caused them.
     acting: Mutex<HashMap<String, Operator>>,
     /// Limits how many refused logins are recorded, for each tenant.
     refusals: Mutex<HashMap<Option<String>, Refusals>>,
@@ -70,7 +70,7 @@ const DISCOVERY_REST: Duration = Duration::from_secs(3600);
 /// The shortest time between two events which report that the same initiator has no grant for the same volume.
 const NOT_GRANTED_REST: Duration = Duration::from_secs(3600);
 
-/// An operator's work on a volume or device; it ends when this is dropped.
+/// A guard that attributes the events of a volume or device to an operator until it is dropped.
 pub struct Acting<'a> {
     audit: &'a Audit,
     volume: String,
@@ -244,13 +244,13 @@ impl EventSink for Audit {
             EventKind::FailedClosed { reason } => Event::VolumeNotServed { volume, reason },
             EventKind::SanitizeStarted => Event::SanitizeStarted { volume, by },
             EventKind::SanitizeEnded { complete } => Event::SanitizeEnded { volume, complete },
-            // The daemon records these itself, with what only it knows: the operator and the portal.
+            // The code that handles sessions records their starts and ends with more detail, so they are not recorded here.
             EventKind::Attached | EventKind::Detached { .. } => return,
         });
     }
 }
 
-/// A session as a party of an event.
+/// Describes a session's initiator in the form that events use.
 pub fn party_of(session: &SessionInfo) -> Party {
     Party {
         initiator: session.initiator.clone(),
@@ -291,7 +291,8 @@ impl SessionObserver for Audit {
         }
         if let Some(nexus) = session.nexus().map(|nexus| (session.tenant.clone(), nexus)) {
             let mut addresses = lock(&self.addresses);
-            // After a reinstatement the nexus belongs to the new session.
+            // The initiator may have logged in again and replaced this session (iSCSI reinstatement). Keep the address if it is
+            // that of the newer session.
             if addresses
                 .get(&nexus)
                 .is_some_and(|a| *a == session.peer.to_string())
@@ -447,8 +448,8 @@ mod tests {
         );
     }
 
-    /// A registration can belong to a whole initiator. If one of that initiator's sessions unregisters it, the event names no
-    /// other party.
+    /// A registration can cover all sessions of an initiator. If one of those sessions unregisters it, the event does not name
+    /// that session with "by", because the initiator removed its own registration.
     #[test]
     fn a_registrant_of_many_sessions_is_named_as_such() {
         let trail = trail(|audit| {
@@ -507,7 +508,7 @@ mod tests {
         let losers = [nexus("b").initiator.name.to_string()].into();
         let trail = trail(|audit| {
             audit.fencers.note(&losers, &winners);
-            // An operator who is changing the volume at that time did not cause this.
+            // An operator is changing the volume at the same time, but the fence must not be attributed to that operator.
             let _acting = audit.acting("v", &Operator::Local { uid: 7, pid: 8 });
             audit.record(event(
                 None,

@@ -1,4 +1,5 @@
-//! Remembers which boot of each member was last given access by a request with a boot ID (`fence_ringfence`, action `on`).
+//! Remembers which boot of each member was last given access. A boot is one run of the member's operating system. The member
+//! names its boot by an ID when it asks to be unfenced (`fence_ringfence`, action `on`).
 //!
 //! The boot of a fenced member is stored in the domain's document, where it is never forgotten. The boots of the members that
 //! have access are stored in a separate kind of document, which older versions ignore. If that document is missing or outdated, a
@@ -16,7 +17,7 @@ use volume_manager::config::DocumentKind;
 use super::Domains;
 use super::running::Running;
 
-/// The kind of these documents; each has the domain's identity as its name.
+/// The kind of pool document that stores the boots. Each domain has one such document, named by the domain's UUID.
 pub(crate) const KIND: DocumentKind<Boots> = DocumentKind::new("domain-boots");
 
 /// The content of a domain's document of boots.
@@ -26,7 +27,7 @@ pub(crate) struct Boots {
     members: BTreeMap<String, Uuid>,
 }
 
-/// The boots of a domain.
+/// Reads which boot of each member of `domain` has access.
 pub(crate) async fn read(domains: &Domains, domain: Uuid) -> Result<Boots, PoolError> {
     let boots = domains
         .pool
@@ -68,7 +69,7 @@ pub(super) async fn remember(
 ) -> Result<(), PoolError> {
     let _one = running.boots.lock().await;
     let mut boots = match read(domains, running.uuid).await {
-        // An operator's unfence has no boot to record.
+        // The stored boots are unreadable. An operator's unfence names no boot, so it has nothing to store and may still succeed.
         Err(_) if incarnation.is_none() => return Ok(()),
         boots => boots?,
     };

@@ -119,7 +119,8 @@ pub(super) fn registered(domains: &Domains, domain: &Domain) -> BTreeSet<String>
         .unwrap_or_default()
 }
 
-/// Whether a change that failed with `error` may be durable all the same.
+/// Classifies a failed write of the domain's document: `Unknown` if the write may be durable despite the error, and `Failed` if
+/// the pool certainly rejected it.
 fn outcome(error: &PoolError) -> CommitOutcome {
     match error.kind() {
         PoolErrorKind::Failed => CommitOutcome::Unknown(error.to_string()),
@@ -191,7 +192,8 @@ async fn restore(domains: &Domains, running: &Running, member: &str) -> Result<(
     let all: Vec<Uuid> = domain.volumes.iter().copied().collect();
     let names = policy::names_to_unfence(&domain, member);
     let results = domains.target.unfence(&all, &names).await;
-    // Ignore the results: any error here concerns the fence of another member.
+    // Also lift the fence on the volumes outside the domain that are granted to it. Ignore the results: an error there can only
+    // concern the fence of another member.
     follow_fences_on_granted(domains, &domain).await;
     let failed = results.into_iter().filter_map(|(volume, result)| {
         let error = result.err().filter(|error| !error.counts_as_fenced())?;

@@ -25,11 +25,11 @@ use crate::explain::explain;
 
 pub(crate) const KIND: DocumentKind<Record> = DocumentKind::new("issued-certificates");
 
-/// How many certificates of one member can be valid together.
+/// How many valid certificates one member can have at the same time.
 const OF_MEMBER_MAX: usize = 16;
 const ADDRESSES_MAX: usize = 32;
 
-/// The content of a document.
+/// The certificates of one domain's members, as the pool stores them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Record {
     members: BTreeMap<String, OfMember>,
@@ -40,7 +40,7 @@ pub(crate) struct Record {
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct OfMember {
-    /// When its certificates were last revoked, which also happens when it joins.
+    /// When the member's certificates were last revoked. A member's joining also revokes all earlier certificates for its name.
     revoked: Option<Timestamp>,
     certificates: Vec<Listed>,
 }
@@ -51,11 +51,12 @@ struct Listed {
     owner: Owner,
     /// When it was issued, or first used.
     since: Timestamp,
-    /// The certificate, in hexadecimal. Its key is not stored.
+    /// The certificate in DER form, as hexadecimal text. Its private key is not stored.
     der: String,
 }
 
-/// Distinguishes a member from a later member of the same name, which may have joined at another site.
+/// The member that a certificate was issued for, identified by its domain's UUID and its initiators. The name is not enough,
+/// because another member may later join under the same name, possibly at another site.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Owner {
     domain: Uuid,
@@ -81,7 +82,8 @@ impl Listed {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Standing {
     Listed,
-    /// An older version has issued it, and it has not been used since.
+    /// Valid, but not in the record yet: an older version, which kept no record, issued the certificate, and it has not been used
+    /// since.
     Unlisted,
     Revoked,
 }
@@ -138,7 +140,8 @@ impl Record {
 
     fn revoke(&mut self, member: &str, now: Timestamp) {
         let member = self.members.entry(member.to_owned()).or_default();
-        // The clock may be behind, so date the revocation no earlier than the newest listed certificate or the last revocation.
+        // A revocation covers the unlisted certificates that were made before it. The clock may be behind, so date the revocation
+        // no earlier than the newest listed certificate or the last revocation.
         let made = member
             .certificates
             .drain(..)
@@ -147,7 +150,7 @@ impl Record {
     }
 }
 
-/// A member of a domain in which some member has a certificate.
+/// A domain member with its certificates. That list may be empty, but then another member of the domain has a certificate.
 pub(crate) struct Holder {
     pub(crate) domain: String,
     pub(crate) member: String,
@@ -215,8 +218,8 @@ impl Domains {
         stored.map_err(|error| explain(&error))
     }
 
-    /// Adds a new certificate to the domain's record, before it is handed out. `addresses` are the server addresses that go with
-    /// it.
+    /// Adds a new certificate to the domain's record, before the certificate is handed out. `addresses` are the server addresses
+    /// that the member's fence agent is told to connect to.
     pub(crate) fn list_certificate(
         &self,
         domain: &Domain,
@@ -229,7 +232,7 @@ impl Domains {
         })
     }
 
-    /// Revokes all certificates for these names of members, listed or not.
+    /// Revokes all certificates that were issued for these member names, including those that the record does not list.
     pub(crate) fn revoke_certificates(
         &self,
         domain: &str,
@@ -255,8 +258,9 @@ impl Domains {
         on_reactor(&self.control, remove)?.map_err(|error| explain(&error))
     }
 
-    /// Refuses a certificate of the pool's CA unless its member is in the domain that it was issued for. The agent has
-    /// connected to `local`.
+    /// Checks the certificate `shown`, which the pool's CA issued for a member of the domain `name`. Fails if the domain no
+    /// longer has that member, or the certificate was revoked. `local` is the server address that the fence agent has connected
+    /// to; it is added to the domain's record.
     pub(crate) fn check_certificate(
         self: &Arc<Self>,
         name: &str,
@@ -302,7 +306,8 @@ impl Domains {
                 tracing::warn!(member = shown.name, %failure, "health does not know yet which certificate and address a fence agent uses");
             }
         };
-        // The fence must not wait for that commit. If no thread can be started, the next request tries again.
+        // Update the record on another thread, because the agent's fence must not wait for a commit of the pool. If no thread can
+        // be started, the agent's next request tries again.
         drop(std::thread::Builder::new().spawn(note));
         Ok(())
     }
@@ -332,7 +337,8 @@ impl Domains {
         }
     }
 
-    /// The result of `holders_in` for all domains that this pool serves.
+    /// Lists the members of all running fence domains, each with the certificates that the pool's CA has issued for it. A domain
+    /// in which no member has a certificate is left out.
     pub(crate) fn holders(&self) -> Vec<Holder> {
         let pool = Arc::clone(&self.pool);
         let list = move || async move { documents::list(&pool, KIND.kind).await };

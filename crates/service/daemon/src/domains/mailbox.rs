@@ -27,7 +27,7 @@ use uuid::Uuid;
 use super::running::{Item, Running};
 use super::{Domains, carry_out, volumes};
 
-/// How often the slots are read.
+/// How often the members' slots in the mailbox are read.
 const LOOK: Duration = Duration::from_millis(250);
 /// The interval of the server's heartbeat: the server rewrites its area this often even if nothing has changed. The heartbeat
 /// pauses while no initiator reads the mailbox.
@@ -35,7 +35,7 @@ const BEAT: Duration = Duration::from_millis(500);
 
 type Volume = volume_manager::Volume<Disk>;
 
-/// What was last seen in a slot.
+/// The boot ID and the claim ID that were last read from a member's slot.
 #[derive(Debug, Default)]
 struct Seen {
     incarnation: Option<Uuid>,
@@ -115,8 +115,8 @@ impl Mailbox {
                     }
                     self.take(&domain, name, member.slot, &read.payload);
                 }
-                // The slot is torn, belongs to another member, or was never written. It counts as neither a claim nor a
-                // heartbeat.
+                // The slot was read in the middle of a write, belongs to another member, or was never written. It counts as
+                // neither a claim nor a heartbeat.
                 _ => {}
             }
         }
@@ -126,7 +126,8 @@ impl Mailbox {
         self.tell(&volume, &domain, now).await
     }
 
-    /// Reads the server's area and the directory that an earlier daemon wrote, to continue with their sequence numbers.
+    /// Reads the two parts of the mailbox that the server writes: its own area, and the directory of members and volumes. This
+    /// daemon continues with the sequence numbers that an earlier daemon left there.
     async fn read_own_areas(&mut self, volume: &Volume, domain: &Domain) -> Result<(), String> {
         let head = read_place(volume, SERVER_AREA.offset_bytes, SERVER_AREA.copy_bytes).await?;
         let directory = read_place(volume, DIRECTORY.offset_bytes, DIRECTORY.copy_bytes).await?;
@@ -223,7 +224,8 @@ impl Mailbox {
         }
     }
 
-    /// Writes the directory if it has changed, and then the server's area if it has changed or a heartbeat is due.
+    /// Writes the server's parts of the mailbox. First writes the directory of members and volumes if it has changed. Then writes
+    /// the server's area if it has changed or a heartbeat is due.
     async fn tell(&mut self, volume: &Volume, domain: &Domain, now: Instant) -> Result<(), String> {
         let has_reader = self.has_reader(volume);
         let Some(sequences) = &mut self.sequences else {
@@ -248,8 +250,9 @@ impl Mailbox {
         if let Some((told, at)) = &self.told
             && match has_reader {
                 true => *told == area && now.duration_since(*at) < BEAT,
-                // Without a reader, write only real changes. While a rack shuts down, a heartbeat would make the mailbox's copy
-                // stale on the server that stopped first.
+                // No initiator reads the mailbox, so skip the heartbeat, and write only if the domain's state has changed. When
+                // all servers shut down one after another, a heartbeat would make the mailbox's copy stale on the server that
+                // stopped first.
                 false => {
                     *told
                         == ServerArea {
@@ -273,7 +276,7 @@ impl Mailbox {
     }
 }
 
-/// Whether there is room for the directory of a domain with these volumes.
+/// Checks that the directory of the domain's members and of these volumes fits into the mailbox.
 pub(super) fn check(domain: &Domain, volumes: &[Arc<Volume>]) -> Result<(), String> {
     let directory = post::directory(domain, volumes).encode(domain.uuid, 1);
     directory.map(drop).map_err(|error| error.to_string())
@@ -307,7 +310,8 @@ async fn read_slots(volume: &Volume, domain: &Domain) -> Result<Slots, String> {
     let start = first.start;
     let bytes = read(volume, start, (last.end - start) as usize).await?;
     let slots = windows.iter().map(|(slot, window)| {
-        // The indexes are in range, because the read covers everything from the first window to the last.
+        // The indexes are in range, because `bytes` covers everything from the first member's slot to the end of the last
+        // member's slot.
         let at = (window.start - start) as usize;
         let copies = [
             &bytes[at..at + UNIT_BYTES],

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::running::Running;
 use super::{Domains, policy, volumes};
 
-/// Carries `method` out on `member`, whose access is gone, within `timeout`.
+/// Runs the fencing method `method` against `member`, within `timeout`. The member's access to the volumes is already revoked.
 pub(super) async fn execute(
     domains: &Arc<Domains>,
     running: &Running,
@@ -63,7 +63,8 @@ async fn fabric(domains: &Domains, domain: &Domain, member: &str) -> Result<Meth
     })
 }
 
-/// Makes an initiator of the surviving member the SCSI-2 owner (RESERVE) of every volume.
+/// Makes an initiator of the surviving member the SCSI-2 owner (RESERVE) of every volume of the domain. `member` is the fenced
+/// one.
 async fn reserve_release(
     domains: &Domains,
     domain: &Domain,
@@ -75,8 +76,8 @@ async fn reserve_release(
         heirs: Vec::new(),
         scsi2_owners: policy::owners(domain),
     };
-    // RESERVE is not possible on a volume with registered keys. There the keys decide who has access, and the fenced member's
-    // keys are already removed.
+    // `by_keys` counts the volumes with registered keys. RESERVE is not possible on those, and not needed: the keys decide who
+    // has access, and the fenced member's keys are already removed.
     let (mut owned, mut by_keys) = (0, 0);
     let mut without = Vec::new();
     for (name, result) in volumes::fence_all(domains, domain, &order).await {

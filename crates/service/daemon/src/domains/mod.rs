@@ -4,8 +4,9 @@
 //! **Durability.** A domain is stored as a document of the pool. Only the domain's task writes that document, and only when the
 //! coordinator asks for it. Other code sees only the durable state ([`Running::domain`]).
 //!
-//! **No volume misses a fence.** The target keeps the domains' policy for a volume even while the volume is not served. So a
-//! logical unit either exists when a fence is applied, or starts with that fence in force.
+//! **No volume misses a fence.** The SCSI target keeps a *policy* for each volume: the grants and fences that the domains
+//! require. It keeps that policy even while the volume is not served. So a logical unit either exists when a fence is applied, or
+//! starts with that fence in force.
 
 pub(crate) mod boots;
 mod carry_out;
@@ -46,12 +47,12 @@ use volume_manager::{Pool, PoolError, Volume as PoolVolume};
 
 use crate::audit::Audit;
 
-/// The kind of document that a domain is kept as.
+/// The kind of pool document in which a fence domain is stored.
 pub const KIND: &str = "domain";
 const DOMAINS: DocumentKind<Domain> = DocumentKind::new(KIND);
 /// How long to wait for a domain's task to answer a request to stop.
 const STOP_PATIENCE: Duration = Duration::from_secs(5);
-/// The pause between two attempts to read a configuration that has no quorum.
+/// How long to wait before reading the pool's configuration again, while a majority of its copies cannot be read.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// All domains of the daemon.
@@ -62,19 +63,19 @@ pub struct Domains {
     audit: Arc<Audit>,
     /// The client for quorum servers. `None` if the daemon has no certificate.
     remote: Option<RemoteClient>,
-    /// Set by [`Domains::start`].
+    /// The portals' service, through which the sessions of fenced members are ended. Set by [`Domains::start`].
     service: OnceLock<Arc<Service<Disk>>>,
     table: RwLock<BTreeMap<Uuid, Arc<Running>>>,
     /// Whether `table` has been loaded from the current pool.
     are_known: AtomicBool,
-    /// When this daemon has last fenced each member, by its domain and its name.
+    /// When this daemon last fenced each member, by domain UUID and member name.
     fenced_at: parking_lot::Mutex<BTreeMap<(Uuid, String), jiff::Timestamp>>,
     /// Held while a record of certificates is changed.
     certifying: parking_lot::Mutex<()>,
 }
 
 impl Domains {
-    /// No domains yet.
+    /// Creates an empty set of domains. [`Domains::load`] reads them from the pool.
     pub fn new(
         control: Handle,
         pool: Arc<Pool<Disk>>,
@@ -127,7 +128,8 @@ impl Domains {
         for volume in self.pool.volumes() {
             let policy = self.policy(&volume);
             if !policy.is_empty() {
-                // Nothing is served yet: there is nothing to fence, and nobody to wait for.
+                // The result can be ignored. No volume is served yet, so the call only stores the policy, and has no I/O to wait
+                // for.
                 let _ = self.target.set_policy(volume.uuid(), || policy).await;
             }
         }
@@ -135,7 +137,8 @@ impl Domains {
         Ok(())
     }
 
-    /// Notes who has fenced the members of a domain that was read or received.
+    /// Tells the audit trail who fenced each fenced member of `domain`. This is for a domain that was just read from the pool or
+    /// received from another site.
     fn recall_fencers(&self, domain: &Domain) {
         for (member, fenced) in &domain.state.fenced {
             if let Some(member) = domain.members.get(member) {
@@ -150,7 +153,8 @@ impl Domains {
     /// Starts the domains' tasks, which resume the work that the last daemon left unfinished. From here on, the portals refuse
     /// the logins of members that are fenced with the method `fabric`.
     pub async fn start(self: &Arc<Self>, service: &Arc<Service<Disk>>) {
-        // The daemon has only one service. `set` fails harmlessly on a second start, which follows a change of the pool.
+        // `start` runs a second time after the daemon's pool has been replaced. `set` then fails, which is harmless, because the
+        // service is still the same.
         let _ = self.service.set(Arc::clone(service));
         for running in self.all() {
             // End the sessions of fenced members: any initiator may have logged in while there was no pool.
@@ -164,7 +168,7 @@ impl Domains {
         self.remote.is_some()
     }
 
-    /// Adds a domain, whose document is durable, and starts it.
+    /// Adds a new domain to the running domains, and starts its task. The pool must have stored the domain's document already.
     pub fn add(self: &Arc<Self>, running: Arc<Running>) {
         self.table
             .write()
@@ -181,8 +185,9 @@ impl Domains {
         );
     }
 
-    /// Ends a domain's task, and removes the domain from the table. Returns false and changes nothing if the domain has work in
-    /// progress and `force` is not set. Also returns false if the task does not answer in time. Not to be called on a reactor.
+    /// Ends a domain's task, and removes the domain from the running domains. Returns false and changes nothing if the domain has
+    /// work in progress and `force` is not set. Also returns false if the task does not answer in time. Not to be called on a
+    /// reactor.
     pub fn stop(&self, running: &Arc<Running>, force: bool) -> bool {
         let stopped = self.rest(running, force);
         if stopped {
@@ -191,7 +196,7 @@ impl Domains {
         stopped
     }
 
-    /// Like [`Domains::stop`], but the domain stays in the table. [`Domains::take_up`] starts its task again.
+    /// Like [`Domains::stop`], but only ends the task: the domain stays listed. [`Domains::take_up`] starts its task again.
     pub fn rest(&self, running: &Arc<Running>, force: bool) -> bool {
         running.has_ended() || running.stop(force, STOP_PATIENCE)
     }
@@ -219,13 +224,13 @@ impl Domains {
             // The domain was deleted, or the pool was exported.
             _ => return Ok(()),
         }
-        // Requests that arrived meanwhile have to be sent again.
+        // Drop the requests that reached the old inbox after its task had ended. Their senders get no reply, and must ask again.
         ended.end();
         self.spawn(running);
         Ok(())
     }
 
-    /// All domains, by identity.
+    /// All domains, sorted by UUID.
     pub fn all(&self) -> Vec<Arc<Running>> {
         self.table.read().values().cloned().collect()
     }
@@ -254,7 +259,8 @@ impl Domains {
         })
     }
 
-    /// Whether a domain is about to leave for another site, or has not yet arrived.
+    /// Whether a domain is in the middle of a move to or from another site. That is the case while one of its volumes is a
+    /// replica.
     pub fn is_changing_sites(&self, domain: &Domain) -> bool {
         let mut volumes = domain
             .volumes
@@ -289,7 +295,7 @@ impl Domains {
         policy::unit_policy(record.uuid, &record.grants, domains)
     }
 
-    /// Whether the target's policy for `volume` matches the current domains and the volume's grants to them.
+    /// Whether the grants and fences that the SCSI target enforces for `volume` are up to date with the fence domains.
     pub fn are_followed(&self, volume: &PoolVolume<Disk>) -> bool {
         let (now, wanted) = (self.target.policy(volume.uuid()), self.policy(volume));
         now.grants == wanted.grants
@@ -302,7 +308,8 @@ impl Domains {
     /// initiator that lost access by the update has I/O in flight. On a domain's own volumes, the update does not apply the
     /// domain's fences; the fence itself does that.
     pub async fn refresh(&self, volume: &PoolVolume<Disk>) {
-        // If a fence cannot be applied, the code that carries out that fence reports the error.
+        // Ignore the error, which can only be that a member's fence could not be applied. The domain's task applies that fence
+        // too, and reports the failure.
         let _ = self.apply_policy(volume).await;
     }
 
@@ -310,7 +317,8 @@ impl Domains {
         let before = self.target.policy(volume.uuid());
         let policy = || {
             let mut policy = self.policy(volume);
-            // A volume that joins its domain keeps the fences that it had through its grant.
+            // Add no new fences here; the domain's task applies those. The exception is a volume that was only granted to the
+            // domain and now joins it: the members that were fenced on it through the grant stay fenced.
             policy
                 .fenced
                 .retain(|it| before.fenced_grantees.contains(it));
@@ -367,7 +375,7 @@ impl Domains {
     /// Updates all affected logical units after a change of a domain's members or volumes.
     pub async fn follow(&self, before: &Domain, after: &Domain) {
         let grantee = policy::grantee_of(&after.name);
-        // Close a joining volume to the fenced members before the join is acknowledged.
+        // Fence the already fenced members on each volume that joins the domain, before the change is acknowledged.
         let new: Vec<Uuid> = after.volumes.difference(&before.volumes).copied().collect();
         for (name, fenced) in &after.state.fenced {
             if after.members.contains_key(name) {
@@ -400,7 +408,7 @@ impl Domains {
         join_all(refreshes).await;
     }
 
-    /// Has the keeper open the volumes of a domain before other volumes, and waits until their keys are known.
+    /// Makes the keeper open the volumes of a domain before other volumes, and waits until their reservation keys are loaded.
     pub async fn open_first(&self, domain: &Domain) {
         let volumes = volumes::volumes(self, domain);
         let units = Vec::from_iter(
@@ -437,8 +445,9 @@ impl Domains {
         boots::forget(self, domain).await
     }
 
-    /// Whether a fenced member still answers on an iSCSI session from before its fence, and so has not rebooted. QEMU's sessions
-    /// prove nothing, because they outlast a reboot. It blocks for a second at most.
+    /// Whether a fenced member still answers a ping on an iSCSI session from before its fence, and so has not rebooted. QEMU's
+    /// sessions (recognized by libiscsi's ISID) are ignored, because they outlast a reboot of the guest. Blocks for a second at
+    /// most.
     pub fn still_runs(&self, domain: &Domain, member: &str) -> bool {
         let fenced_at = self
             .fenced_at
@@ -536,9 +545,11 @@ pub fn document(
     Ok(DocumentRecord { extents, ..record })
 }
 
-/// A domain arrives from another site, or leaves for it. Its volumes have no logical units meanwhile.
+/// Adding a domain that arrives from another site, and removing one that leaves for another site. The domain's volumes have no
+/// logical units during either step.
 impl Domains {
-    /// Adds a domain that may have fenced members, and starts it. Its volumes come up with those fences.
+    /// Adds a domain that has arrived from another site, and starts it. Its fenced members stay fenced when its volumes are
+    /// served here.
     pub async fn take_in(self: &Arc<Self>, running: Arc<Running>) {
         let domain = running.domain();
         self.recall_fencers(&domain);
@@ -547,13 +558,14 @@ impl Domains {
             .insert(running.uuid, Arc::clone(&running));
         self.target.refuse(running.refused());
         for volume in volumes::volumes(self, &domain) {
-            // The volume is not served, so there is nothing to fence.
+            // The result can be ignored. A volume of an arriving domain has no logical unit yet, so the call only stores its
+            // policy.
             let _ = self
                 .target
                 .set_policy(volume.uuid(), || self.policy(&volume))
                 .await;
         }
-        // The members get what is granted to the domain on other volumes.
+        // Give the members access to the volumes outside the domain that are granted to the domain.
         self.follow(&domain, &domain).await;
         if let Some(service) = self.service.get() {
             service.cut(running.refused()).await;
@@ -561,7 +573,7 @@ impl Domains {
         self.spawn(running);
     }
 
-    /// Forgets the fences and the access of a domain that was stopped and removed.
+    /// Removes the fences and grants of a domain that has left for another site. The domain must have been stopped and removed.
     pub async fn let_go(&self, domain: &Domain) {
         let nobody = Domain {
             volumes: BTreeSet::new(),
@@ -570,7 +582,8 @@ impl Domains {
         };
         self.follow(domain, &nobody).await;
         for volume in volumes::volumes(self, domain) {
-            // The volume is not served, so nobody has to be waited for.
+            // The result can be ignored. The volumes of a leaving domain have no logical units any more, so there is no fence to
+            // lift on a logical unit, and no guest I/O to wait for.
             let _ = self.target.forget_policy(volume.uuid()).await;
         }
         for name in domain.members.keys() {

@@ -15,7 +15,8 @@ pub fn grantee_of(domain: &str) -> String {
     Grantee::Domain(domain).to_string()
 }
 
-/// The policy of the volume with this identity and these grants.
+/// Computes the grants, fences and write limits that `domains` require on the volume with the UUID `volume`. `grants` are the
+/// grants in that volume's record.
 pub fn unit_policy<'a>(
     volume: Uuid,
     grants: &BTreeMap<String, Access>,
@@ -71,7 +72,7 @@ fn windows(domain: &Domain) -> BTreeMap<String, Range<u64>> {
     let members = domain.members.values();
     members
         .flat_map(|member| {
-            // Every member has a valid slot. If one did not, the empty window would let it write nothing.
+            // Every member has a valid slot. If one did not, the empty byte range would let it write nothing.
             let window = fencing::mailbox::slot_window_bytes(member.slot).unwrap_or(0..0);
             let initiators = member.initiators.iter();
             initiators.map(move |initiator| (initiator.clone(), window.clone()))
@@ -79,10 +80,10 @@ fn windows(domain: &Domain) -> BTreeMap<String, Range<u64>> {
         .collect()
 }
 
-/// The initiators that a fence of a member stops.
+/// The initiators that lose access when `member` is fenced.
 ///
-/// Older versions stored a list of names as one name. The fence stops each initiator in such a list, unless that one belongs to
-/// another member, which may be the winner of a race.
+/// Older versions accepted several initiator names in one string, and stored that string as one name. The fence covers each
+/// initiator in such a string, except one that belongs to another member, because that member may have won the race.
 pub fn names_to_fence(domain: &Domain, member: &str) -> BTreeSet<String> {
     let Some(member) = domain.members.get(member) else {
         return BTreeSet::new();
@@ -97,8 +98,8 @@ pub fn names_to_fence(domain: &Domain, member: &str) -> BTreeSet<String> {
     names
 }
 
-/// The initiators that get their access back when the fence of a member ends. An initiator that two members list stays fenced
-/// with the other member.
+/// The initiators that get their access back when `member` is unfenced. An initiator is left out if it also belongs to another
+/// member that is still fenced.
 pub(super) fn names_to_unfence(domain: &Domain, member: &str) -> BTreeSet<String> {
     let stored = domain
         .members
@@ -146,8 +147,8 @@ fn fence(policy: &mut UnitPolicy, domain: &Domain) {
     }
 }
 
-/// The initiators that own the volumes by SCSI-2 RESERVE while a member is fenced with that method: those of the unfenced
-/// members.
+/// The initiators of the members that are not fenced. They may own the volumes by SCSI-2 RESERVE while another member is fenced
+/// with the method `reserve-release`.
 pub(super) fn owners(domain: &Domain) -> Vec<String> {
     let members = domain.unfenced();
     members
@@ -173,8 +174,8 @@ pub(super) fn refused(domain: &Domain, member: &str) -> BTreeMap<String, String>
         .collect()
 }
 
-/// The fenced members whose logins must be refused as soon as the daemon starts. Either the method `fabric` has proven their
-/// fence, or the fence is unproven and `fabric` is its first method.
+/// The fenced members whose logins must be refused as soon as the daemon starts. Either the method `fabric` completed their
+/// fence, or no method has succeeded yet and `fabric` is the first one to try.
 pub(super) fn cut_off(domain: &Domain) -> BTreeSet<&str> {
     let cut = |fenced: &FencedMember| match &fenced.proven {
         Some(method) => *method == Method::Fabric,

@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::Domains;
 
-/// The reference is weak, because the domains own the target.
+/// Passes preempts from the SCSI target to the domains. The reference is weak, because the domains own the target.
 pub(super) struct Preempts(pub(super) Weak<Domains>);
 
 impl Arbiter for Preempts {

@@ -1,4 +1,5 @@
-//! The quorum device of a domain: its register, in a region of a device of the pool or at another daemon.
+//! Requests to a domain's quorum device, which casts additional votes in a race. It records its votes in a *register*, which is
+//! stored on a device of the pool or at another daemon.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use super::running::Running;
 
 const LIMIT: Duration = Duration::from_millis(QUORUM_LIMIT_MS);
 
-/// Asks the quorum device for its votes in an epoch. A grant is durable before it is returned.
+/// Asks the quorum device for its votes in an epoch. If the device gives its votes, it stores that durably before it answers.
 pub(super) async fn ask(
     domains: &Domains,
     running: &Running,
@@ -26,7 +27,7 @@ pub(super) async fn ask(
     }
 }
 
-/// Reads the register of the quorum device.
+/// Reads the quorum device's register: the record of the votes that it has given.
 pub(super) async fn probe(domains: &Domains, running: &Running) -> Result<QuorumRegister, String> {
     match request(domains, running, QuorumRequest::Read).await? {
         QuorumReply::Register(register) => Ok(register),
@@ -34,7 +35,7 @@ pub(super) async fn probe(domains: &Domains, running: &Running) -> Result<Quorum
     }
 }
 
-/// Stores a verdict on the quorum device. A failure is only logged.
+/// Stores the result of a race on the quorum device. A failure is only logged.
 pub(super) async fn tell(domains: &Domains, running: &Running, verdict: &DecidedRace) {
     try_to(domains, running, QuorumRequest::Tell(verdict.clone())).await;
 }

@@ -23,7 +23,7 @@ use super::tell::Askers;
 pub(super) enum Item {
     /// An input for the coordinator.
     Input(Input),
-    /// The node of a fenced member has come back and asks for its access.
+    /// A fenced member has come back, and asks through the mailbox to be unfenced.
     Return {
         /// The member.
         member: String,
@@ -39,7 +39,7 @@ pub(super) enum Item {
     },
 }
 
-/// What the daemon knows of a domain beside its document.
+/// The state of a domain that exists only in memory, and is not stored in the domain's document.
 #[derive(Debug, Default)]
 pub(super) struct Observed {
     /// Why the quorum device cannot be used.
@@ -60,7 +60,7 @@ type Asked = (Uuid, Option<String>);
 #[derive(Debug)]
 pub struct Running {
     pub(super) uuid: Uuid,
-    /// The device space that the domain's document owns: the region of the quorum device.
+    /// The space on a pool device that holds the state of the domain's quorum device. The domain's document owns that space.
     pub(super) extents: Vec<Extent>,
     /// The last durable state of the domain.
     domain: Mutex<Arc<Domain>>,
@@ -69,7 +69,7 @@ pub struct Running {
     inbox: Mutex<VecDeque<Item>>,
     wakeup: Wakeup,
     waiting: Mutex<HashMap<Asked, Vec<mpsc::Sender<Reply>>>>,
-    /// The commands of guests that wait for an answer, by the ID of their request.
+    /// The guests' PREEMPT AND ABORT commands that wait for the coordinator's decision, by request ID.
     preempts: Mutex<HashMap<Uuid, oneshot::Sender<Reply>>>,
     /// The last claim of each member that came through the mailbox.
     mailed: Mutex<HashMap<String, Uuid>>,
@@ -78,14 +78,15 @@ pub struct Running {
     pub(super) quorum: async_lock::Mutex<()>,
     /// Counts the changes of the domain that are not yet applied to all logical units.
     pub(super) following: Following,
-    /// Serializes changes to the document of the members' boots.
+    /// Serializes changes to the pool's record of which boot of each member has access.
     pub(super) boots: async_lock::Mutex<()>,
     /// The pool's record of the members' certificates, once it has been read.
     pub(super) certificates: Mutex<Option<Arc<super::certificates::Record>>>,
 }
 
 impl Running {
-    /// A domain that is not started yet. `extents` are those of its document.
+    /// Creates the state of a domain whose task is not started yet. `extents` is the device space that the domain's document
+    /// owns.
     pub fn new(domain: Domain, extents: Vec<Extent>) -> Arc<Self> {
         Arc::new(Self {
             uuid: domain.uuid,
@@ -111,7 +112,7 @@ impl Running {
         self.domain.lock().clone()
     }
 
-    /// The device space that the domain's document owns: the region of the quorum device.
+    /// The space on a pool device that holds the state of the domain's quorum device. The domain's document owns that space.
     pub fn extents(&self) -> &[Extent] {
         &self.extents
     }
@@ -178,8 +179,9 @@ impl Running {
         self.give(Item::Input(input));
     }
 
-    /// Asks the task to end, and returns whether it has. A request that the task has not taken within `patience` is withdrawn.
-    /// Otherwise the task would end later, and nobody would start it again.
+    /// Asks the domain's task to end, and returns whether it has ended. If the task has not read the request within `patience`,
+    /// the request is removed from its inbox. Otherwise the task would end after the caller has given up, and nothing would
+    /// restart it.
     pub(super) fn stop(&self, force: bool, patience: Duration) -> bool {
         let (answer, stopped) = mpsc::channel();
         self.give(Item::Stop { force, answer });
@@ -187,7 +189,8 @@ impl Running {
             self.inbox
                 .lock()
                 .retain(|item| !matches!(item, Item::Stop { .. }));
-            // Either the request is gone with its sender, or the task has just taken it and answers at once.
+            // This `recv` does not block for long. If the request was still in the inbox, removing it has closed the channel.
+            // Otherwise the task has just read the request, and answers at once.
             stopped.recv().unwrap_or(false)
         })
     }
@@ -210,7 +213,8 @@ impl Running {
         receiver
     }
 
-    /// Asks for the fence of `member` for the initiator `sender`. The receiver gets no answer if the domain has stopped.
+    /// Asks the coordinator to fence `member`, because the initiator `sender` has sent a PREEMPT AND ABORT against it. The
+    /// returned receiver gets no answer if the domain has stopped.
     pub(super) fn preempt(&self, sender: &str, member: &str) -> oneshot::Receiver<Reply> {
         let ((answer, receiver), id) = (oneshot::channel(), Uuid::new_v4());
         let mut preempts = self.preempts.lock();
@@ -223,7 +227,8 @@ impl Running {
         receiver
     }
 
-    /// Drops the receivers and the operator of the request `id`, because its caller no longer waits for the reply.
+    /// Forgets who waits for the reply to the request `id`, and which operator made the request. Called when the requester has
+    /// stopped waiting.
     pub fn forget(&self, id: Uuid) {
         self.waiting.lock().retain(|(other, _), _| *other != id);
         self.askers.lock().claims.remove(&id);
@@ -247,11 +252,11 @@ impl Running {
         let asked = (id, member.map(str::to_owned));
         let waiting = self.waiting.lock().remove(&asked).unwrap_or_default();
         for answer in waiting {
-            // The sender may have stopped waiting for the reply.
+            // Ignore a failed send: the requester may have stopped waiting for the reply.
             let _ = answer.send(reply.clone());
         }
         if let Some(answer) = self.preempts.lock().remove(&id) {
-            // The guest may have aborted its command.
+            // Ignore a failed send: the guest may have aborted its PREEMPT AND ABORT.
             let _ = answer.send(reply);
         }
     }

@@ -19,7 +19,7 @@ pub(super) async fn run(domains: Arc<Domains>, running: Arc<Running>) {
     let domain = running.domain().as_ref().clone();
     let mut coordinator = Coordinator::resume(domain, now_ms());
     let mailbox = spawn_local(mailbox::run(Arc::clone(&domains), Arc::clone(&running)));
-    // Load the members' boots in a separate task, so that unfinished fences do not wait for that read.
+    // Read which boot of each member has access. Use a separate task, so that unfinished fences do not wait for that read.
     let (recalling, recalled) = (Arc::clone(&domains), Arc::clone(&running));
     spawn_detached(async move { boots::recall(&recalling, &recalled).await });
     loop {
@@ -78,7 +78,8 @@ fn perform(domains: &Arc<Domains>, running: &Arc<Running>, action: Action) {
         }
         other => {
             let (domains, running) = (Arc::clone(domains), Arc::clone(running));
-            // The task can be detached: it ends by itself, and a result that arrives late changes nothing.
+            // The spawned task needs no handle. It ends when the action is done, and a result that arrives after the domain has
+            // stopped changes nothing.
             spawn_detached(async move {
                 // Boxed, because the futures of some actions are large.
                 let work = Box::pin(carry_out::action(&domains, &running, other));

@@ -31,8 +31,8 @@ pub(super) fn event_of(domain: &Domain, event: FencingEvent, askers: &mut Askers
     Event::Fencing(Attributed { event, by })
 }
 
-/// Returns the member whose PREEMPT AND ABORT fenced `member`, for a requested fence that no operator asked for. The sender of a
-/// preempt is stored as the fence's first heir.
+/// Returns the member whose PREEMPT AND ABORT fenced `member`, if any. The caller uses it for a fence that no operator asked for.
+/// The coordinator stores the initiator that sent the preempt as the first heir of the fenced member's reservations.
 fn preempter(domain: &Domain, member: &str) -> Option<Actor> {
     let fenced = domain.state.fenced.get(member)?;
     let winner = domain.member_of(fenced.heirs.first()?)?;

@@ -34,7 +34,8 @@ pub(super) async fn fence_all(
         .iter()
         .map(|volume| (volume.uuid(), volume.record().name.clone()))
         .collect();
-    // Include the volumes that the pool does not have now. They are served to no initiator.
+    // Also fence the domain's volumes that the pool does not have at the moment. No initiator can use them, so they count as
+    // fenced.
     let mut all: Vec<Uuid> = domain.volumes.iter().copied().collect();
     if !planted::keeps(planted::Rule::FenceOnEveryVolume) {
         all.pop();
@@ -57,8 +58,8 @@ pub(super) async fn follow_fences_on_granted(
     let mut granted = domains.pool.volumes();
     granted.retain(|volume| {
         let (uuid, record) = (volume.uuid(), volume.record());
-        // A grant that is being removed is already gone from the volume's record. The logical unit keeps the grant until the I/O
-        // that it allowed has ended.
+        // Whether the logical unit still grants access to a member. This finds a grant that is being removed: it is already gone
+        // from the volume's record, but the logical unit keeps it until the I/O that it allowed has ended.
         let is_in_force = || {
             let unit = domains.target.logical_unit(record.lun);
             unit.is_some_and(|it| {

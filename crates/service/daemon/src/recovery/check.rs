@@ -10,7 +10,7 @@ use volume_manager::pool::check::{CheckError, DeviceSector, PoolCheck, check};
 use super::{handle, open_devices};
 use crate::explain::explain;
 
-/// Opens the devices read-only, reads their tables, and says what each of `sectors` holds.
+/// Opens the devices read-only, checks the pool's metadata on them, and reports what each of `sectors` holds.
 ///
 /// # Errors
 /// [`api::failure::FailureKind::Busy`] when another process has a device, and those of [`check`].

@@ -80,12 +80,12 @@ fn answer(domain: &Domain, claim: Uuid, reply: &Reply) -> Option<Answer> {
             domain.state.epoch,
             &refusal.to_string(),
         )),
-        // Claims have no other answers.
+        // The coordinator never sends these replies for a claim.
         Reply::Fenced(_) | Reply::Unfenced { .. } | Reply::Changed | Reply::Refused(_) => None,
     }
 }
 
-/// The directory of a domain that has these volumes.
+/// Builds the mailbox's directory, which lists the domain's members with their initiators, and the identifiers of `volumes`.
 pub(super) fn directory(
     domain: &Domain,
     volumes: &[Arc<volume_manager::Volume<Disk>>],
