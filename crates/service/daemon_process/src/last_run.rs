@@ -39,7 +39,7 @@ impl RunMark {
         let crash = match FILE.read(state) {
             Ok(None) => None,
             Ok(Some(before)) if before.boot_id == boot_id => Some(Crash::Daemon),
-            // A server that goes down may leave half a file behind.
+            // The marker file is from an earlier boot, or is incomplete. Both mean that the whole computer went down.
             Ok(Some(_)) | Err(Unusable::Content(_)) => Some(Crash::Computer),
             Err(Unusable::Io(error)) => return Err(error),
         };

@@ -106,7 +106,7 @@ mod tests {
 
     use super::*;
 
-    /// With direct writes this test would hang, because the pipe is read only after all lines are logged.
+    /// The pipe is read only after all lines are logged. So this test would hang if logging wrote to the pipe directly.
     #[test]
     fn a_log_that_nobody_reads_stops_nobody_and_tells_what_it_lost() {
         let (reader, writer) = io::pipe().unwrap();

@@ -81,7 +81,7 @@ pub fn start() {
         .fmt_fields(fields())
         .with_writer(writer.with_filter(|line| restart::allows_log_of(line.target())))
         .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
-        // Reporting a failed log write would panic the thread that logs, once the terminal is gone.
+        // Ignore failed writes to the log. Once the terminal is gone, reporting such a failure would panic the thread that logs.
         .log_internal_errors(false)
         .finish()
         .with(recent)

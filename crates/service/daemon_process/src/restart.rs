@@ -16,7 +16,7 @@ pub fn why() -> Option<String> {
     std::env::var(WHY).ok()
 }
 
-/// The environment variable that is set after the restart that completes the import of a pool.
+/// The environment variable that tells the program that it was restarted to complete the import of a pool.
 const AFTER_IMPORT: &str = "RINGFENCE_STARTED_AFTER_IMPORT";
 static ENDS_IMPORT: AtomicBool = AtomicBool::new(false);
 
@@ -50,8 +50,8 @@ pub fn announce(resumes: bool) {
     }
 }
 
-/// Called when the daemon starts to answer as a standby. Removes the restart mark, unless the daemon is about to serve its pool
-/// again.
+/// Called when the daemon starts to answer commands as a standby. Removes the restart mark, so that commands stop waiting. Keeps
+/// the mark if the daemon restarted in order to serve its pool again: commands then wait until it serves.
 pub fn stands_by() {
     if !MARK.get().is_some_and(RestartMark::resumes) {
         end_wait();
@@ -68,7 +68,8 @@ pub fn end_wait() {
 /// A signal has told the daemon to stop.
 static IS_STOPPING: AtomicBool = AtomicBool::new(false);
 
-/// Makes any later restart exit instead. Called on a stop signal, which the restarted program would not know about.
+/// Makes any later restart exit the process instead. Called when a stop signal arrives, because a restarted program would not
+/// know of that signal and would keep running.
 pub(crate) fn never_again() {
     IS_STOPPING.store(true, Ordering::SeqCst);
 }
@@ -85,8 +86,8 @@ pub(crate) fn allows_log_of(target: &str) -> bool {
 /// Restarts the program in this process, with the same arguments. Exits instead if a stop signal has arrived.
 pub fn start_again(reason: &str) -> ! {
     IS_RESTARTING.store(true, Ordering::SeqCst);
-    // Shut down the sockets first, so that no peer gets another response. The kernel may have to wait for a disk before it
-    // replaces the program.
+    // Shut down the sockets first, so that no peer gets another response. Replacing the program closes them too, but the kernel
+    // may first have to wait for a disk.
     reactor::hang_up();
     if IS_STOPPING.load(Ordering::SeqCst) {
         tracing::warn!(reason, "stopping at once");
@@ -155,7 +156,7 @@ mod tests {
     fn daemon() {
         static WRITING: Barrier = Barrier::new(2);
         if let Some(reason) = why() {
-            // An error here shows as an empty log.
+            // The write's result can be ignored: if it fails, the test sees an empty log and fails.
             return drop(std::io::stderr().write_all(reason.as_bytes()));
         }
         std::thread::spawn(|| {
@@ -163,7 +164,7 @@ mod tests {
             link.set_nonblocking(true).unwrap();
             WRITING.wait();
             loop {
-                // TLS uses vectored writes. Unlike `write`, they raise SIGPIPE on a socket that was shut down.
+                // Use a vectored write, as TLS does. Unlike `write`, it raises SIGPIPE on a socket that was shut down.
                 drop(link.write_vectored(&[IoSlice::new(b"data")]));
             }
         });

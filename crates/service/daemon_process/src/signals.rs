@@ -21,7 +21,8 @@ const DEAF: [Signal; 9] = [
     Signal::IO,
     Signal::STKFLT,
     Signal::XCPU,
-    // With this signal caught, a write past the file size limit fails only that write and its device, not the daemon.
+    // With SIGXFSZ caught, a write past the file size limit returns an error, which fails only that device. The default action
+    // would kill the daemon.
     Signal::XFSZ,
 ];
 
@@ -37,7 +38,7 @@ pub enum Order {
     Reload,
     /// On a standby: read the serving marks on the devices now.
     Look,
-    /// Leave the pool, if the daemon has one, to another server, and restart.
+    /// Restart the daemon. If it serves a pool, close the pool first, so that a server can take it over.
     StartAgain {
         /// The reason for the restart.
         reason: String,

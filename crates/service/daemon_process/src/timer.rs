@@ -12,19 +12,20 @@ use std::time::{Duration, Instant};
 use api::failure::{Code, Failure};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-/// How many idle threads are kept. With only one, each run of a task would have to start a thread.
+/// How many idle threads the timer keeps. One idle thread must always wait for the next due task. With a second one, a task can
+/// run without a new thread being started to take over that wait.
 const SPARE_THREADS: usize = 2;
 
 /// The periodic tasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Task {
-    /// Hands the pool over when guests cannot reach this server.
+    /// Hands the pool over to another server when guests cannot reach this server.
     Carrier,
-    /// Prepares a server for its maintenance, and notices its return.
+    /// Prepares a server for its maintenance, and detects when the server is back.
     Maintenance,
     /// Brings the disks of a returning server back online.
     Servers,
-    /// Checks the devices, and keeps the logical units and the documents in step with the pool.
+    /// Checks the devices, and updates the logical units and the pool's documents to match the pool.
     Chores,
     /// Watches the health of the disks, and stores their checksum errors.
     DiskHealth,
@@ -34,9 +35,9 @@ pub enum Task {
     Space,
     /// Takes scheduled snapshots.
     Schedules,
-    /// Starts the transfers to other sites, and keeps their port open.
+    /// Starts replication to other sites, and keeps the port open at which those sites connect.
     Replicas,
-    /// Plans the promotion of each replica group, for health.
+    /// Works out in advance whether each replica group could be promoted here, so that health can report obstacles.
     Promotions,
     /// Starts and resumes verifications, and records their results.
     Verification,
@@ -59,7 +60,7 @@ pub enum Next {
     Never,
 }
 
-/// One run of a task. The argument says whether it was woken.
+/// The function of a periodic task. Its argument is true if [`Timer::wake`] caused this run. It returns when to run next.
 type Work = Box<dyn FnMut(bool) -> Next + Send>;
 
 #[derive(Default)]
@@ -92,7 +93,7 @@ struct Schedule {
 }
 
 impl Schedule {
-    /// Begins a run of a task that is due or was woken.
+    /// Finds a task that is due or was woken, and marks it as running. Returns the task, its function, and whether it was woken.
     fn take_due(&mut self, now: Instant) -> Option<(Task, Work, bool)> {
         self.slots.iter_mut().find_map(|(task, slot)| {
             let is_due = slot.is_woken || slot.due.is_some_and(|due| due <= now);
@@ -110,17 +111,18 @@ impl Schedule {
 #[derive(Default)]
 struct Shared {
     schedule: Mutex<Schedule>,
-    /// The free threads wait here.
+    /// The idle threads wait on this for a change of the schedule.
     changed: Condvar,
     run_ended: Condvar,
 }
 
-/// See the [module](self). Clones share the tasks.
+/// Runs the daemon's periodic tasks; see the [module](self). Clones share the same tasks.
 #[derive(Clone, Default)]
 pub struct Timer(Arc<Shared>);
 
 impl Timer {
-    /// Adds a task whose first run is at `first`. `work` gets whether the task was woken, and returns when to run it again.
+    /// Adds a task whose first run is at `first`. The argument of `work` is true if [`Timer::wake`] caused the run. `work`
+    /// returns when to run it again.
     pub fn add(
         &self,
         task: Task,
@@ -183,8 +185,8 @@ impl Timer {
             if let Some((task, work, is_woken)) = schedule.take_due(Instant::now()) {
                 self.run(&mut schedule, task, work, is_woken);
             } else if schedule.free_threads > SPARE_THREADS {
-                // Wake the other threads before this one exits. Their timeouts may be later than the next run of the task that
-                // has just run.
+                // There are too many idle threads, so this one exits. Wake the others first: they computed their timeouts before
+                // this thread rescheduled its last task, and could sleep past that task's next run.
                 self.0.changed.notify_all();
                 break;
             } else if let Some(due) = schedule.next_due() {
@@ -207,7 +209,7 @@ impl Timer {
         if let Err(error) = self.keep_a_thread_free(schedule) {
             tracing::warn!(%error, ?task, "cannot start a thread: other periodic work waits for this task");
         }
-        // Another thread takes over the wait for the next task.
+        // Wake an idle thread, so that it waits for the next due task while this thread runs `work`.
         self.0.changed.notify_one();
         let ran = MutexGuard::unlocked(schedule, || {
             catch_unwind(AssertUnwindSafe(|| work(is_woken)))
@@ -295,7 +297,7 @@ mod tests {
         timer.stop();
         drop(releases);
         blocking.into_iter().for_each(|task| timer.wait_for(task));
-        // No task has run again, and all are dropped.
+        // The channel is empty and closed. So no task has run again, and the timer has dropped all tasks with their senders.
         assert!(told.recv().is_err());
     }
 }
