@@ -1,8 +1,8 @@
-//! The entry points of the guests' path, for real disks.
+//! The entry points of the code that serves guests' I/O, compiled for real disks.
 //!
 //! Generic and `async` code is compiled in the crate that uses it, at that crate's level of optimization. Almost everything
-//! between a portal and a disk is such code. A release optimizes this crate for speed, and its callers for size. So these
-//! functions are neither generic, `async` nor inlined, and they box their futures.
+//! between a portal and a disk is such code. A release build optimizes this crate for speed, and its callers for size. To keep
+//! that code in this crate, these functions are neither generic, `async` nor inlined, and they box their futures.
 
 use std::pin::Pin;
 use std::sync::Arc;
