@@ -70,7 +70,7 @@ impl Computer<'_> {
         Some(text.trim().to_owned()).filter(|text| !text.is_empty())
     }
 
-    /// The node of a block device.
+    /// The path of a block device in `/dev`.
     pub(super) fn node(&self, name: &str) -> PathBuf {
         // sysfs writes a slash in a device's name as an exclamation mark.
         self.dev.join(name.replace('!', "/"))
@@ -202,7 +202,7 @@ mod tests {
     #[test]
     fn disks_that_could_be_taken() {
         let root = tempfile::tempdir().unwrap();
-        // Resolve the root, because the code under test compares paths after it has followed links.
+        // Resolve symbolic links in the root path, because the code under test compares paths after it has followed links.
         let root = root.path().canonicalize().unwrap();
         add(
             &root,

@@ -30,13 +30,13 @@ const FILE: StateFile<Content> = StateFile::new(LIST_NAME).version(VERSION).layo
 pub struct Entry {
     /// Where it is: an absolute path, or the address of a disk over the network.
     pub path: PathBuf,
-    /// Open it with O_DIRECT.
+    /// Whether to open the device with O_DIRECT.
     #[serde(default)]
     pub direct: bool,
     /// The file with the secret for a disk over the network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_file: Option<PathBuf>,
-    /// It was joining or leaving the pool when this was written.
+    /// Whether the device was joining or leaving the pool when this entry was written.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unsettled: bool,
 }
@@ -60,7 +60,7 @@ struct Content {
     devices: Vec<Entry>,
 }
 
-/// The list, as it is on disk.
+/// The list of devices to open at start, as `devices.json` stores it.
 #[derive(Debug)]
 pub struct DeviceList {
     state: PathBuf,
@@ -69,7 +69,8 @@ pub struct DeviceList {
     published: Published,
 }
 
-/// The entries of a [`DeviceList`] as they were stored last. Reading them waits neither for the list nor for its file.
+/// A shared copy of the entries that a [`DeviceList`] last stored. Other threads can read it without locking the list, and
+/// without waiting for a write of its file.
 #[derive(Clone, Debug, Default)]
 pub struct Published(Arc<Mutex<Vec<Entry>>>);
 
@@ -95,10 +96,11 @@ impl DeviceList {
         })
     }
 
-    /// As [`DeviceList::load`], but an empty file is first rebuilt from the identities of the devices. The identities do not
-    /// include the secrets of network disks, so a list with such a disk is not rebuilt.
+    /// As [`DeviceList::load`], but if `devices.json` is empty, first rebuilds it from the paths in `device-labels.json`. That
+    /// file lacks the secrets of network disks, so a list with such a disk is not rebuilt.
     ///
-    /// A missing file is not rebuilt either, because removing it is how an operator leaves a pool to another server.
+    /// A missing `devices.json` is not rebuilt, because an operator removes that file on purpose to give the pool to another
+    /// server.
     pub fn load_or_rebuild(state: &Path) -> Result<Self, Failure> {
         let is_empty = std::fs::read(FILE.path(state))
             .is_ok_and(|bytes| bytes.iter().all(|it| *it == 0 || it.is_ascii_whitespace()));
@@ -136,7 +138,7 @@ impl DeviceList {
         &self.entries
     }
 
-    /// A view that follows this list.
+    /// Returns a handle through which other threads can read the current entries of this list.
     pub fn published(&self) -> Published {
         self.published.clone()
     }
@@ -146,7 +148,7 @@ impl DeviceList {
         self.entries.iter().find(|entry| entry.path == path)
     }
 
-    /// Adds `entry`, or puts it in the place of the one with its path.
+    /// Adds `entry`. It replaces an existing entry with the same path.
     pub fn put(&mut self, entry: Entry) -> io::Result<()> {
         let mut entries = self.entries.clone();
         entries.retain(|other| other.path != entry.path);
@@ -166,12 +168,12 @@ impl DeviceList {
         self.store(entries)
     }
 
-    /// The identities of the pool and its devices, where they are recorded.
+    /// The UUIDs of the pool and its devices, from `device-labels.json`. `None` if that file is missing or outdated.
     pub fn known(&self) -> Option<&Known> {
         self.known.as_ref()
     }
 
-    /// Records the identities, unless they are recorded already.
+    /// Writes the UUIDs of the pool and its devices to `device-labels.json`, unless they are unchanged or the list is empty.
     pub fn know(&mut self, known: Known) -> io::Result<()> {
         if self.known() != Some(&known) && !self.entries.is_empty() {
             known.store(&self.state)?;
@@ -211,7 +213,8 @@ impl DeviceList {
             Some(known) => self.know(known),
         };
         if let Err(error) = followed {
-            // The old file of identities no longer matches the list, so it is ignored. A periodic task writes it again.
+            // The error can be tolerated. The old `device-labels.json` no longer matches the list, so it is ignored. A periodic
+            // task writes it again.
             tracing::warn!(%error, "the identities of the devices are not recorded");
         }
         Ok(())
@@ -268,7 +271,7 @@ mod tests {
         list.know(pool.clone()).unwrap();
         list.put(entry("/b", false)).unwrap();
         assert_eq!(known(), Some(pool));
-        // Somebody else writes the list.
+        // Change the list's modification time, as if an operator or an older version had written the list.
         let file = std::fs::File::open(dir.path().join(LIST_NAME)).unwrap();
         file.set_modified(std::time::UNIX_EPOCH).unwrap();
         assert_eq!(known(), None);

@@ -41,7 +41,8 @@ enum Medium {
     Lent(Box<LentDisk>),
 }
 
-/// A callback for when another server has taken a device. If the callback returns, the operation fails with its original error.
+/// A callback for when an operation finds that another server has taken the device, and so has fenced this server. If the
+/// callback returns, the operation fails with its original error.
 pub type OnTaken = fn(&dyn fmt::Display);
 
 /// A storage device.
@@ -63,7 +64,8 @@ macro_rules! each {
     };
 }
 
-/// As `each`, and awaits the call. Network disks are boxed, so that a request to a file needs no room for their futures.
+/// As `each`, and awaits the call. The futures of network disks are boxed, so that they do not enlarge the future of every
+/// request to a file.
 macro_rules! transfer {
     ($disk:expr, $inner:ident => $call:expr) => {
         match &$disk.medium {
@@ -108,7 +110,8 @@ impl Disk {
         }
     }
 
-    /// The file or block device, if this server has opened it for itself.
+    /// The file or block device, if this server has opened it directly. `None` for a network disk, and for a disk behind a
+    /// lender.
     pub fn as_file(&self) -> Option<&FileDevice> {
         match &self.medium {
             Medium::File(file) => Some(file),
@@ -231,7 +234,7 @@ impl BlockDevice for Disk {
     async fn flush(&self) -> io::Result<()> {
         let flushed = transfer!(self, disk => disk.flush());
         match self.medium {
-            // After a reconnect, a waiting flush can learn that another server has taken over the lender's disks.
+            // A flush of a lent disk may wait through a reconnect, and then learn that another server has taken the disk.
             Medium::Lent(_) => self.told(flushed),
             _ => flushed,
         }
@@ -306,7 +309,8 @@ impl BlockDevice for Disk {
             Medium::File(file) => scsi_client::take(&kernel::paths_of(file).await?, key).await,
             Medium::Iscsi(disk) => disk.take(key).await,
             Medium::Rbd(disk) => disk.take(key).await,
-            // A lender refuses a take only if a newer active server has replaced this one.
+            // A lender refuses to let this server take the disk only if a newer active server has replaced this one. So report
+            // the refusal as a fence.
             Medium::Lent(disk) => self.told(disk.take(key).await),
         }
     }

@@ -76,7 +76,7 @@ pub fn way_out(error: &PoolError) -> Option<String> {
     ))
 }
 
-/// The code of an error, if its kind does not say enough.
+/// The specific failure code for a pool error. `None` if the default code of the error's kind fits.
 fn code(error: &PoolError) -> Option<Code> {
     use PoolError as E;
     Some(match error {

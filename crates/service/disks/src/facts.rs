@@ -21,7 +21,8 @@ const VIRTUAL: &str = "it is a virtual disk, which has no SMART data";
 const OFF: &str = "SMART is turned off ('serve --smartctl off')";
 const NOT_READ: &str = "its SMART data has not been read yet";
 
-/// The facts about a path. Servers of different versions send them to each other, so a new field needs a default.
+/// What a server knows about the disks below a device's path. Servers of different versions send this to each other, so a new
+/// field needs a default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DiskFacts {
@@ -97,7 +98,7 @@ impl Computer<'_> {
         let mut seen = BTreeSet::new();
         let mut disks: Vec<PhysicalDisk> = names
             .into_iter()
-            // All paths of a multipath disk have the same identifier.
+            // Count a multipath disk once: all its paths have the same WWID.
             .filter(|name| {
                 self.fact(name, "device/wwid")
                     .is_none_or(|wwid| seen.insert(wwid))
@@ -141,7 +142,7 @@ impl Computer<'_> {
         clean(&text?)
     }
 
-    /// Why smartctl is not run on a disk.
+    /// Why smartctl is not run on the disk `name`. `None` if it is run.
     fn why_not_asked(&self, name: &str) -> Option<&'static str> {
         let is_one_of = |kinds: &[&str]| kinds.iter().any(|kind| name.starts_with(kind));
         if is_one_of(&["vd", "xvd", "loop", "ram", "zram", "zd", "ublk", "nullb"]) {

@@ -53,8 +53,8 @@ fn fill(file: &File, size_bytes: u64, space: Space) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Turns off copy-on-write on btrfs, which works only while the file is empty. Otherwise each overwrite needs new space, and a
-/// fence would fail once guests have filled the file system.
+/// Turns off copy-on-write for the file on btrfs, which is possible only while the file is empty. With copy-on-write each
+/// overwrite needs new space, so a fence could not write its keys once guests have filled the file system.
 fn overwrite_in_place(file: &File) -> io::Result<()> {
     if fstatfs(file)?.f_type as i64 != BTRFS {
         return Ok(());
@@ -71,7 +71,8 @@ fn explain(path: &Path, size_bytes: u64, error: &io::Error) -> Failure {
         ErrorKind::NotFound => {
             let failure = Failure::refused(format!("the directory of {shown} is missing"));
             match path.parent() {
-                // An older command line takes SERVER:/path for a relative path.
+                // An older command-line client mistakes `SERVER:/path` for a relative path. The path then contains a folder that
+                // does not exist, and whose name has a colon.
                 Some(folder) if lacks_directory_with_colon(folder) => failure.advise(
                     "for a path on another server, write SERVER:/path; an older command line needs --head SERVER and the absolute path",
                 ),

@@ -11,7 +11,7 @@ where
     F::Output: Send + 'static,
 {
     reactor.spawn(make).wait().map_err(|error| match error {
-        // Only a shutdown cancels the task. To a client that is the same as a lost connection.
+        // Only a shutdown of the daemon cancels the task. The client gets the same failure as for a lost connection.
         JoinError::Cancelled => {
             Failure::outcome_unknown("the server stopped before the operation finished")
         }

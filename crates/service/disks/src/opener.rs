@@ -35,7 +35,7 @@ pub struct Opener {
     /// Distinguishes this daemon's sessions from those of other daemons on the same computer.
     port: String,
     on_taken: OnTaken,
-    /// Why paths could not be opened at their last attempt, the oldest first.
+    /// The paths whose last open failed, each with its failure. The oldest is first.
     failures: Mutex<VecDeque<(PathBuf, Failure)>>,
     /// The links to the other servers. Only the opener of a daemon has them.
     links: Option<Arc<Links>>,
@@ -64,7 +64,7 @@ impl Opener {
         }
     }
 
-    /// The name under which it logs in to iSCSI targets.
+    /// The initiator name with which this opener logs in to iSCSI targets.
     pub fn initiator_name(&self) -> &str {
         &self.initiator_name
     }
@@ -105,8 +105,8 @@ impl Opener {
             (FailureKind::Unreachable, _) if crate::disk::lent(path).is_some() => {
                 Some(DeviceCause::Disconnected)
             }
-            // A real attempt to open a device never fails with these codes. The daemon records `WrongState` for a device that it
-            // must not try, and `Interrupted` for a device whose check has not ended.
+            // These two codes never come from a failed open; the daemon records them through `note`. It records `WrongState` for
+            // a device that it must not try to open, and `Interrupted` for a device whose check has not ended.
             (_, api::failure::Code::WrongState) => Some(DeviceCause::LeftOut),
             (_, api::failure::Code::Interrupted) => Some(DeviceCause::Hung),
             _ => None,

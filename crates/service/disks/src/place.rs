@@ -7,7 +7,7 @@ use api::failure::Failure;
 
 use crate::disk::address;
 
-/// How systemd names the folders behind `PrivateTmp=`.
+/// The prefix of the folders that systemd creates for a service with `PrivateTmp=`.
 const PRIVATE: &str = "systemd-private-";
 /// File systems in memory.
 const MEMORY: [&str; 2] = ["tmpfs", "ramfs"];
@@ -15,13 +15,13 @@ const MEMORY: [&str; 2] = ["tmpfs", "ramfs"];
 /// One line of /proc/PID/mountinfo, proc_pid_mountinfo(5).
 #[derive(Debug, PartialEq, Eq)]
 struct Mount {
-    /// The folder of the file system that is mounted.
+    /// The folder inside the file system that appears at the mount point.
     root: String,
     /// The mount point.
     point: PathBuf,
     read_only: bool,
     file_system: String,
-    /// What is mounted. For most file systems it is a block device.
+    /// The source of the mount. For most file systems it is a block device.
     source: PathBuf,
 }
 

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-/// The last value for each key. Each reading has its own thread, and a key has at most one. So a reading that hangs delays no
-/// other, and threads do not pile up behind it.
+/// Keeps the last value for each key. A *reading* is one call that produces a new value. Each reading runs on its own thread, and
+/// each key has at most one reading at a time. So a reading that hangs delays no other key, and threads do not pile up behind it.
 pub struct Readings<K, V>(Arc<Shared<K, V>>);
 
 struct Shared<K, V> {

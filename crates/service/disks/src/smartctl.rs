@@ -41,15 +41,15 @@ pub(crate) fn program() -> Option<&'static Path> {
     (program != Path::new("off")).then_some(program)
 }
 
-/// The answers by the kernel's name and the serial number in sysfs. Several devices on one disk share a run, and a new disk
-/// under an old name does not get the old disk's data.
+/// The last smartctl result for each disk, keyed by the disk's kernel name and its serial number in sysfs. So several pool
+/// devices on one disk share one smartctl run, and a new disk under an old name does not get the old disk's data.
 static ANSWERS: LazyLock<Readings<(String, Option<String>), Answer>> =
     LazyLock::new(Readings::default);
 
 /// What smartctl has said about a disk.
 #[derive(Clone, Debug, Default)]
 struct Answer {
-    /// The last report. It outlasts a failed run, so a warning does not vanish when the disk stops answering.
+    /// The last successful report. It is kept after a failed run, so a warning does not vanish when the disk stops answering.
     report: Option<Report>,
     /// Why the last run gave no report.
     failure: Option<String>,
@@ -104,7 +104,7 @@ pub(crate) fn complete(computer: &Computer<'_>, disks: Vec<&mut PhysicalDisk>) {
     }
 }
 
-/// Runs smartctl once. It only reads, and it leaves a disk in standby alone.
+/// Runs smartctl once. The options only read from the disk, and do not wake a disk that has spun down.
 fn run(program: &Path, node: &Path, limit: Duration) -> Result<Report, String> {
     let (asleep, name) = (
         format!("--nocheck=standby,{ASLEEP}"),
@@ -195,7 +195,8 @@ mod tests {
         assert_eq!(second.failure.as_deref(), Some("why"));
     }
 
-    /// The real program accepts the options for both kinds of disk, and gets as far as opening the node.
+    /// The real smartctl accepts the options for NVMe disks and for other disks. It fails only when it opens the missing device
+    /// node.
     #[test]
     #[ignore = "needs smartctl"]
     fn the_real_smartctl_accepts_the_options() {

@@ -23,7 +23,8 @@ pub struct KernelDevice {
 }
 
 impl KernelDevice {
-    /// The names of the devices at the bottom. A name appears once for each way that leads to it.
+    /// The kernel names of the disks at the bottom of this stack. A disk that is reached through several devices appears once for
+    /// each.
     pub fn disks(&self) -> Vec<&str> {
         match self.below.is_empty() {
             true => vec![self.name.as_str()],
@@ -72,8 +73,8 @@ fn last_name(path: &Path) -> Option<String> {
 }
 
 impl Computer<'_> {
-    /// The block device at `path`, or the devices of the file system that holds the file. A file that does not exist yet counts
-    /// as its folder. This blocks while that file system hangs.
+    /// Returns the block device at `path` with the devices below it. For a file, returns the devices of the file system that
+    /// holds it. For a file that does not exist yet, its folder is examined. This blocks while that file system hangs.
     ///
     /// # Errors
     /// [`NoStack`].

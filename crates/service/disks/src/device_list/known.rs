@@ -20,7 +20,7 @@ const FILE: StateFile<Content> = StateFile::new(NAME)
     .layout(Layout::Text)
     .advice("the labels at the listed paths identify the pool");
 
-/// The pool and its devices, those that are missing included.
+/// The UUIDs of the pool and of all its devices, including the devices that are missing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Known {
     /// The pool.
@@ -38,14 +38,14 @@ pub struct KnownDevice {
     pub path: PathBuf,
     /// It is opened with O_DIRECT.
     pub direct: bool,
-    /// Set if the import of the pool did not name this device. If a copy of the pool was imported, a disk with this device's
-    /// label belongs to the original pool, and must not be used.
+    /// Set if the operator imported the pool without naming this device. The device is then not searched for by its label: if the
+    /// imported disks are a copy of a pool, a disk with this label belongs to the original pool, and must not be used.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_left_out: bool,
 }
 
 impl KnownDevice {
-    /// The device `uuid`, opened as `entry` says.
+    /// Describes the device `uuid`, with the path and the O_DIRECT setting of `entry`.
     pub fn at(uuid: Uuid, entry: &Entry) -> Self {
         Self {
             uuid,
@@ -86,8 +86,8 @@ impl Known {
         self.get(device).is_some()
     }
 
-    /// Reads the file, unless the device list has changed since it was written. Without the file, the labels at the listed paths
-    /// identify the pool.
+    /// Reads `device-labels.json`. Returns `None` if it is missing, or if the device list has changed since it was written. The
+    /// caller then identifies the pool by the labels on the listed devices.
     pub fn load(state: &Path) -> Option<Self> {
         let content = FILE.load_or_ignore(state)?;
         (content.list_modified == list_modified(state).ok()?).then_some(content.known)
@@ -98,7 +98,8 @@ impl Known {
         Some(FILE.load_or_ignore(state)?.known)
     }
 
-    /// The entries with which the devices were last opened, without their secrets. A path that two devices have had appears once.
+    /// Builds device list entries from the paths at which the devices were last opened. The entries have no secret files. If two
+    /// devices were last seen at the same path, that path appears once.
     pub fn entries(&self) -> impl Iterator<Item = Entry> {
         let mut seen = std::collections::BTreeSet::new();
         let listed = self

@@ -1,5 +1,6 @@
 //! Shared disks that this server reaches through its kernel: SCSI disks, and multipath devices over them. Reservation commands
-//! are sent on each path separately. Through the multipath device, one failing path would remove the key from all paths.
+//! are sent on each path separately. If they were sent through the multipath device, one failing path would make the kernel
+//! remove the key from all paths.
 //!
 //! The callers run on the reactor that writes the heartbeat. While a path is in error recovery, the kernel blocks `open`, `close`
 //! and SG_IO on it. So each path has a thread that opens it, sends its commands and closes it.
@@ -23,7 +24,7 @@ use super::threads::{self, Reply};
 const LIMIT: Duration = Duration::from_secs(5);
 /// How many times a command is retried after the disk has refused it for a temporary reason.
 const MOST_REFUSALS: u32 = 20;
-/// How long the other paths may take after the first one has answered.
+/// How long to wait for a disk's other paths after its first path has answered.
 const GRACE: Duration = Duration::from_secs(1);
 /// INQUIRY for 36 bytes. A disk answers it in every state, and it consumes no unit attention (SPC-4 6.6).
 const INQUIRY: [u8; 6] = [0x12, 0, 0, 0, 36, 0];
@@ -56,7 +57,7 @@ pub struct DiskPath {
 }
 
 impl DiskPath {
-    /// Opens the path, and waits until the disk has answered on it.
+    /// Opens the path on a new thread, and waits until the disk has answered an INQUIRY on that path.
     async fn open<N: Node>(
         name: &Path,
         open: impl FnOnce() -> io::Result<N> + Send + 'static,
@@ -135,10 +136,10 @@ pub async fn paths_of(device: &FileDevice) -> io::Result<Vec<DiskPath>> {
     answering(&names.await?, open).await
 }
 
-/// Asks all paths at once, and leaves out those that fail or are late.
+/// Opens all paths in parallel, and returns those that answer an INQUIRY in time.
 ///
-/// At most an INQUIRY is pending on a late path. A registration that waited there during error recovery could reach the disk
-/// after another server has taken the disk.
+/// A late path is left out, so at most that INQUIRY stays pending on it. This matters because a PERSISTENT RESERVE OUT could wait
+/// on such a path during error recovery, and reach the disk after another server has taken the disk.
 async fn answering<N: Node>(
     names: &[PathBuf],
     open: impl Fn(&Path) -> io::Result<N> + Clone + Send + 'static,
@@ -164,7 +165,7 @@ async fn answering<N: Node>(
     }
 }
 
-/// The SCSI disks that the block device at `path` is, or lies on.
+/// The SCSI disks behind the block device at `path`: the device itself, or its paths if it is a multipath device.
 fn names_of(path: &Path) -> io::Result<Vec<PathBuf>> {
     let number = std::fs::metadata(path)?.rdev();
     let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
@@ -175,7 +176,8 @@ fn unsupported(why: &str) -> io::Error {
     io::Error::new(io::ErrorKind::Unsupported, why.to_owned())
 }
 
-/// The SCSI disks that a block device is, or lies on as a multipath device, from its folder in sysfs.
+/// The SCSI disks behind the block device with the sysfs folder `folder`: the device itself, or its paths if it is a multipath
+/// device.
 fn names_below(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let name_of = |folder: &Path| {
         let real = folder.canonicalize()?;

@@ -59,7 +59,7 @@ pub fn address(path: &Path) -> Result<Option<Address>, Failure> {
     Ok(None)
 }
 
-/// The computer and its own path, if `path` is the address of a local disk of one of the pool's computers.
+/// If `path` is the address of a local disk of one of the pool's computers, returns that computer and the disk's path on it.
 pub fn lent(path: &Path) -> Option<links::Address> {
     path.to_str()?.parse().ok()
 }

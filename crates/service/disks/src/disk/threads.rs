@@ -56,7 +56,7 @@ pub fn start(path: &Path, work: impl FnOnce() + Send + 'static) -> io::Result<()
 pub(super) struct Reply<T>(MutexGuardArc<Option<io::Result<T>>>);
 
 impl<T: Send> Reply<T> {
-    /// The reply, and the future that waits for it.
+    /// Returns the sending end, and the future that waits for the result.
     pub(super) fn new() -> (Self, impl Future<Output = io::Result<T>>) {
         let slot = Arc::new(async_lock::Mutex::new(None));
         // The lock was just created, so this does not block.

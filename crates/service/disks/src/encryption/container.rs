@@ -24,7 +24,7 @@ const SECONDARY_KIB: [u64; 9] = [16, 32, 64, 128, 256, 512, 1024, 2048, 4096];
 const UUID: std::ops::Range<usize> = 168..204;
 const OWN_OFFSET: std::ops::Range<usize> = 256..264;
 
-/// A disk or file that holds a dm-crypt mapping.
+/// A LUKS container: a disk or file with encrypted data, which is used through a dm-crypt mapping.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Container {
@@ -41,7 +41,8 @@ impl Container {
     /// container that is neither open nor listed in `/etc/crypttab`.
     pub fn refusal(&self, path: &str, force: bool) -> Option<Failure> {
         if self.is_silent && self.mapping.is_none() {
-            // Only `force` needs this refusal. Without it, the pool refuses a disk with any content once the disk answers.
+            // Without `force`, no refusal is needed here: the pool later refuses a disk that has any content, such as a LUKS
+            // header. With `force`, the pool would erase the disk, so refuse it now.
             let failure = Failure::refused(format!(
                 "{path} is slow to answer, and may be a LUKS container"
             ));
@@ -68,7 +69,8 @@ impl Container {
 }
 
 impl Computer<'_> {
-    /// The container at `path`, if it is one. A disk that does not answer is not waited for long.
+    /// Checks whether `path` is a LUKS container, and describes it if so. If the disk does not answer within `PATIENCE`, returns
+    /// a container with `is_silent` set.
     pub fn container(&self, path: &Path) -> Option<Container> {
         self.container_with(
             path,
@@ -135,8 +137,8 @@ impl Computer<'_> {
     }
 }
 
-/// The UUID in a LUKS header of the disk or file. A device of a pool has none, even if a secondary header is left from earlier
-/// use.
+/// Reads the UUID from a LUKS header of the disk or file. Returns `None` for a device of a pool, even if a secondary LUKS header
+/// is left from earlier use.
 fn luks_uuid(path: &Path) -> Option<String> {
     // The flags of open(2) never use the top bit, so they fit into an `i32`.
     let flags = OFlags::NONBLOCK.bits() as i32;
@@ -272,7 +274,7 @@ mod tests {
     #[test]
     fn force_does_not_erase_a_disk_that_has_not_answered() {
         let disk = tempfile::NamedTempFile::new().unwrap();
-        // Earlier calls hang on this disk.
+        // Use up all threads for this path, as if earlier calls hung on the disk.
         let _releases = [(); threads::MOST_THREADS].map(|()| {
             let (release, released) = mpsc::channel::<()>();
             threads::start(disk.path(), move || assert!(released.recv().is_err())).unwrap();

@@ -26,7 +26,8 @@ const FILE: StateFile<BTreeMap<PathBuf, Below>> = StateFile::new("device-locks.j
 /// The most paths that are recorded. At this limit, the paths whose containers are no longer attached are dropped.
 const MAX_PATHS: usize = 1024;
 
-/// How long a path may take to appear after its containers are unlocked. Then it counts as missing.
+/// How long a device's path may take to appear after its LUKS containers are unlocked. After that time the device no longer
+/// counts as locked, but as missing.
 const APPEARING: Duration = Duration::from_secs(300);
 
 /// The paths that are missing although their containers are unlocked, and since when.
@@ -39,7 +40,7 @@ static WRITING: Mutex<()> = Mutex::new(());
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Below {
     containers: Vec<Luks>,
-    /// The mount point of the file system that holds a file.
+    /// If the device is a file, the mount point of the file system that holds it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     mount: Option<PathBuf>,
 }
@@ -50,7 +51,7 @@ struct Luks {
     uuid: Uuid,
     /// The link that udev makes while the disk is attached.
     path: PathBuf,
-    /// The name under which it was open.
+    /// The name of the container's dm-crypt mapping when it was last seen open.
     mapping: String,
 }
 

@@ -22,7 +22,7 @@ const PATIENCE: Duration = Duration::from_secs(4);
 type Tables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 impl Computer<'_> {
-    /// Whether all data that is written to `stack` is encrypted.
+    /// Whether dm-crypt encrypts all data that is written to the block devices in `stack`.
     pub(crate) fn encryption(&self, stack: &[KernelDevice]) -> Encryption {
         worst(
             stack
@@ -52,7 +52,7 @@ impl Computer<'_> {
 
     fn encryption_of(&self, device: &KernelDevice, tables: Tables<'_>) -> Encryption {
         let of = |lower: &KernelDevice| self.encryption_of(lower, tables);
-        // These store their data on other computers too.
+        // These devices send their data to other computers, whose encryption cannot be seen from here.
         if ["nbd", "rbd", "drbd"]
             .iter()
             .any(|kind| device.name.starts_with(kind))
@@ -82,7 +82,8 @@ impl Computer<'_> {
             return Encryption::Unknown;
         };
         worst(table.lines().map(|line| {
-            // START LENGTH TARGET ARGUMENTS..., where a device is written as MAJOR:MINOR.
+            // A line of a device-mapper table is `START LENGTH TARGET ARGUMENTS...`. Devices in the arguments are written as
+            // `MAJOR:MINOR`.
             match Vec::from_iter(line.split_whitespace()).as_slice() {
                 [_, _, "crypt", cipher, ..] if !cipher.contains("cipher_null") => {
                     Encryption::Encrypted
@@ -135,7 +136,8 @@ mod tests {
             )
         };
         let aes = crypt("aes-xts-plain64");
-        // `dm-0` encrypts, and `dm-1` has `table`.
+        // `judge` returns the encryption of `device`. `dm-0` always has an AES device-mapper table, and other mappings have
+        // `table`.
         let judge = |device: &KernelDevice, table: Option<&str>| {
             let tables = |name: &str| {
                 if name == "dm-0" {

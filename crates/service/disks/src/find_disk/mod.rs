@@ -28,7 +28,8 @@ use crate::device_list::known::{Known, KnownDevice};
 /// How long a scan is used again while the kernel reports no change of any device.
 const SCAN_VALID: Duration = Duration::from_secs(60);
 
-/// Kinds of block devices that lie on others: how the kernel's names for them begin, and what their links contain.
+/// The kinds of block devices that are built on other block devices. Each entry has the prefix of their kernel names, and the
+/// strings that identify their symbolic links in `/dev`.
 const STACKED: [(&str, &[&str]); 4] = [
     ("dm-", &["/mapper/", "/dm-", "/lvm-"]),
     ("md", &["/md/", "/md-"]),
@@ -41,7 +42,7 @@ const STACKED: [(&str, &[&str]); 4] = [
 enum Kind {
     /// A disk or a partition.
     Plain,
-    /// One of [`STACKED`], by the beginning of its names.
+    /// A device that is built on others. Holds its kernel name prefix from [`STACKED`].
     Stacked(&'static str),
 }
 
@@ -66,7 +67,7 @@ impl Kind {
         match (by_link, below.components().count()) {
             (Some((start, _)), _) => Self::Stacked(start),
             (None, 1) => Self::of_name(&text[1..]),
-            // /dev/GROUP/VOLUME of LVM.
+            // A path of the form `/dev/GROUP/VOLUME` is an LVM volume.
             (None, 2) => Self::Stacked("dm-"),
             (None, _) => Self::Plain,
         }
@@ -126,7 +127,8 @@ impl<'a> Disks<'a> {
     }
 
     fn labelled(&self) -> &[Labelled] {
-        /// The kernel's count of device events before the scan, its time, and what it found.
+        /// A cached scan: the kernel's count of device events before the scan, the time of the scan, and the labelled disks
+        /// found.
         type Scanned = (String, Instant, Arc<Vec<Labelled>>);
         static LAST: Mutex<Option<Scanned>> = Mutex::new(None);
         self.scanned.get_or_init(|| {
@@ -152,7 +154,7 @@ impl<'a> Disks<'a> {
         }
     }
 
-    /// The devices of `pool` on the computer's disks, each once.
+    /// The UUIDs of the devices of `pool` whose labels are on this computer's disks, without duplicates.
     fn devices_of(&self, pool: Uuid) -> Vec<Uuid> {
         let of_pool = self.labelled().iter().filter(|it| it.identity.pool == pool);
         let mut devices: Vec<Uuid> = of_pool.map(|it| it.identity.device).collect();
@@ -205,7 +207,8 @@ impl<'a> Disks<'a> {
         }
     }
 
-    /// The pool that the labels at the entries agree on. It is for a list that has no record of its devices.
+    /// The pool that the labels at the paths of `entries` name. `None` if there is no label, or the labels disagree. This is used
+    /// when `device-labels.json` does not say which pool the list belongs to.
     fn pool_at(entries: &[Entry]) -> Option<Uuid> {
         let local = entries.iter().filter(|entry| entry.path.is_absolute());
         let paths: Vec<PathBuf> = local.map(|entry| entry.path.clone()).collect();
@@ -215,8 +218,9 @@ impl<'a> Disks<'a> {
         pools.all(|pool| pool == first).then_some(first)
     }
 
-    /// Adds the disks among `entries` that `known` lacks. Each such entry is taken to be the device whose label it has. An entry
-    /// without a label of the pool is taken to be any device of the pool that no other entry leads to.
+    /// Adds to `known` the disks among `entries` that it lacks. If the disk at an entry's path has a label of the pool, the label
+    /// says which device it is. Otherwise the disk may have been renamed, so the entry is paired with a device of the pool that
+    /// is on some other disk and is not in `known` yet.
     fn complete(&self, known: &mut Known, entries: &[Entry]) {
         let mut vacant = Vec::new();
         for entry in entries {
@@ -238,7 +242,8 @@ impl<'a> Disks<'a> {
         }
         for entry in vacant {
             let mut unknown = self.devices_of(known.pool).into_iter();
-            // If no device is left, use a random identity. No label has it, so the entry is reported as missing.
+            // If the scan found no further device of the pool, use a random UUID. No label has it, so the entry is reported as
+            // missing.
             let device = unknown.find(|device| !known.has(*device));
             let device = device.unwrap_or_else(Uuid::new_v4);
             known.devices.push(KnownDevice::at(device, entry));
@@ -246,7 +251,7 @@ impl<'a> Disks<'a> {
     }
 
     /// Returns the device list with corrected paths, and the devices to open. The list keeps the entry of a missing disk until
-    /// another disk has its name.
+    /// another disk of the pool appears at that entry's path.
     fn relocate(&self, entries: &[Entry], known: Option<Known>) -> (Vec<Entry>, AtStart) {
         let (mut list, mut missing) = (entries.to_vec(), Vec::new());
         let unchanged = || {
@@ -296,7 +301,8 @@ impl<'a> Disks<'a> {
                 Err(failure) => missing.push((device.path.clone(), failure)),
             }
         }
-        // A missing disk's old name may now be that of a disk that was found.
+        // Put each disk that was found into the list. It replaces an entry that leads to the same device node, which may be the
+        // old entry of a missing disk.
         let node = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
         for entry in &found {
             match list
@@ -351,8 +357,9 @@ pub fn locate(
     is_disk(&disks.computer, path).then(|| disks.locate(wanted, path, &disks.at(path)))
 }
 
-/// Finds a disk for a standby, which knows the identity of its pool but not which device each entry is. Returns `entry`, or
-/// instead the entry of another disk that holds a device for which `is_wanted` returns true.
+/// Finds the disk for an entry of a standby's device list. A standby knows its pool's UUID, but not which device each entry is.
+/// If the entry's disk holds a device for which `is_wanted` returns true, returns `entry`. Otherwise returns the entry with the
+/// path of another disk that holds such a device.
 ///
 /// # Errors
 /// Two disks have the label of such a device, or it cannot be used for another reason.

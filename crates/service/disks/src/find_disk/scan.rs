@@ -1,4 +1,5 @@
-//! Reading the labels of this computer's disks. It only reads, claims nothing, and never waits long for one disk.
+//! Reads the ringfence labels on this computer's disks. The scan writes nothing, opens no disk exclusively, and never waits long
+//! for one disk.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -29,7 +30,7 @@ pub(super) struct Identity {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Labelled {
     pub(super) identity: Identity,
-    /// Its node.
+    /// The device node, such as `/dev/sdb`.
     pub(super) node: PathBuf,
     /// Its link in `/dev/disk/by-id`, or else its node.
     pub(super) path: PathBuf,
@@ -112,7 +113,7 @@ pub(super) fn identities(paths: &[PathBuf]) -> Vec<io::Result<Option<Identity>>>
     let (sender, receiver) = mpsc::channel();
     for (position, path) in paths.iter().enumerate() {
         let (sender, owned) = (sender.clone(), path.clone());
-        // The scan may have stopped waiting.
+        // Sending fails if the scan has stopped waiting for this disk; that is harmless.
         let read = move || drop(sender.send((position, read_identity(&owned))));
         if let Err(error) = threads::start(path, read) {
             found[position] = Err(error);

@@ -26,7 +26,7 @@ impl Lab {
         }
     }
 
-    /// Adds a disk with the label of this pool and device; the device 0 has no label.
+    /// Adds a disk whose label names `pool` and `device`. If `device` is 0, the disk gets no label.
     fn disk(&self, name: &str, (pool, device): (u128, u128), facts: &[(&str, &str)]) -> &Self {
         let sectors = (MIN_DEVICE_BYTES / 512).to_string();
         for (file, text) in facts.iter().chain(&[("size", sectors.as_str())]) {
@@ -94,14 +94,15 @@ fn disks_are_found_after_their_names_have_shifted() {
     lab.disk("sdb", (0, 0), &[])
         .disk("sdc", (POOL, 1), &[])
         .disk("sdd", (POOL, 2), &[]);
-    // The disks are also found right after an upgrade, when no identities are recorded yet.
+    // With `is_known` false, the devices' UUIDs are not recorded yet, as right after an upgrade. The disks must be found either
+    // way.
     for is_known in [true, false] {
         assert_eq!(
             lab.start(&["sdb", "sdc"], is_known),
             (vec!["sdc".into(), "sdd".into()], vec![])
         );
     }
-    // Another pool's disk has the old name. The disk that moved gets its stable name.
+    // Now `sdb` holds a disk of another pool. The disk that moved to `sdd` is opened by its stable link in `by-id`.
     lab.disk("sdb", (7, 1), &[]);
     symlink("../../sdd", lab.dev.join("disk/by-id/ata-X")).unwrap();
     assert_eq!(

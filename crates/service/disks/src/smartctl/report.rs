@@ -7,7 +7,8 @@ use api::model::Smart;
 use jiff::Timestamp;
 use serde_json::Value;
 
-/// The exit status that smartctl is told to use for a disk in standby. It never combines these two bits otherwise.
+/// The exit status that smartctl is told to use for a disk that has spun down. smartctl's exit status is a bit mask, and it never
+/// sets bits 0 and 1 together for another reason.
 pub(super) const ASLEEP: u64 = 3;
 /// The reason that a sleeping disk has no new data.
 pub(super) const SLEEPING: &str = "the disk is in standby, and is not woken";
@@ -20,7 +21,8 @@ const SSD_CELSIUS: i64 = 70;
 
 /// The bit of the NVMe Critical Warning field for the temperature.
 const NVME_TEMPERATURE: u64 = 1 << 1;
-/// The bit for degraded reliability. Many disks set it as soon as their rated endurance is used.
+/// The bit of the NVMe Critical Warning field for degraded reliability. Many disks set it as soon as their rated endurance is
+/// used up.
 const NVME_RELIABILITY: u64 = 1 << 2;
 /// The bits of the NVMe Critical Warning field, except the temperature bit, each with its message.
 const NVME_WARNINGS: [(u64, &str); 5] = [
@@ -30,13 +32,14 @@ const NVME_WARNINGS: [(u64, &str); 5] = [
     (1 << 4, "the backup of its volatile memory has failed"),
     (1 << 5, "its persistent memory region is unreliable"),
 ];
-/// The additional sense code WARNING. The qualifiers below are about the disk's surroundings, and not about the disk.
+/// The SCSI additional sense code WARNING. With the qualifiers listed below, it reports on the disk's surroundings, such as the
+/// temperature, and not on a fault of the disk.
 const SCSI_WARNING: u64 = 0x0b;
 const SCSI_TEMPERATURE: [u64; 5] = [0x01, 0x0a, 0x0b, 0x0c, 0x0d];
 /// The qualifiers for the enclosure, an expected loss of power, and humidity.
 const SCSI_ENVIRONMENT: [u64; 6] = [0x02, 0x08, 0x0e, 0x0f, 0x10, 0x11];
-/// ATA attributes whose normalized value falls from 100 to 0 with wear. Vendors use the same numbers for other things, so only
-/// the names from smartctl's database of drives count.
+/// The ATA attributes whose normalized value falls from 100 to 0 with wear. They are matched by the names from smartctl's drive
+/// database, because vendors use the same attribute numbers for other things.
 const LIFE_LEFT: [&str; 5] = [
     "SSD_Life_Left",
     "Percent_Lifetime_Remain",
@@ -45,7 +48,7 @@ const LIFE_LEFT: [&str; 5] = [
     "Wear_Leveling_Count",
 ];
 
-/// What one run has found.
+/// What one run of smartctl has found out about a disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Report {
     pub(super) model: Option<String>,
@@ -56,8 +59,8 @@ pub(super) struct Report {
 }
 
 impl Report {
-    /// Sets `new_cable_errors` by continuing the count of the `last` report. Only errors since the first report count, because a
-    /// disk also remembers the errors of every earlier cable.
+    /// Sets `new_cable_errors` to the number of cable errors since this daemon's first report on the disk, by continuing the
+    /// count of the `last` report. Earlier errors do not count, because the disk's total includes cables that have been replaced.
     pub(super) fn count_cable_errors(&mut self, last: Option<Self>) {
         let last = last.filter(|last| last.serial == self.serial);
         let before = last.and_then(|last| last.cable_errors.zip(last.smart.new_cable_errors));
@@ -67,7 +70,7 @@ impl Report {
     }
 }
 
-/// Text from outside, without control characters and of limited length. `None` if nothing is left.
+/// Sanitizes text from a disk or from smartctl: keeps only printable ASCII, and limits the length. `None` if nothing is left.
 pub(crate) fn clean(text: &str) -> Option<String> {
     let printable: String = text
         .chars()
@@ -84,7 +87,7 @@ pub(super) fn parse(output: &str, read_at: Timestamp) -> Option<Result<Report, S
     let smart = smart(&json, read_at);
     // Judge by the data, not the exit status: healthy disks set status bits too, for example if an optional log is missing.
     let has_data = smart.passed.is_some() || !attributes(&json).is_empty();
-    // smartctl calls a SCSI disk without SMART healthy.
+    // Check for SMART support explicitly, because smartctl reports a SCSI disk without SMART as healthy.
     let is_unsupported = json["smart_support"]["available"] == false;
     Some(if status == ASLEEP {
         Err(SLEEPING.to_owned())
@@ -136,7 +139,8 @@ fn name_of(attribute: &Value) -> &str {
     attribute["name"].as_str().unwrap_or_default()
 }
 
-/// The raw value of an attribute. If smartctl knows that it has several parts, the string begins with the main one.
+/// The raw value of an ATA attribute. For a raw value with several parts, smartctl prints a string such as `3912 (0 7)`; the
+/// first number is the main one.
 fn raw_of(attribute: &Value) -> Option<u64> {
     attribute["raw"]["string"]
         .as_str()?
@@ -210,7 +214,7 @@ fn smart(json: &Value, read_at: Timestamp) -> Smart {
     }
 }
 
-/// A failed self-test counts until an extended one succeeds, as in smartd.
+/// Counts the disk's failed self-tests since its last successful extended self-test, as smartd does.
 fn failed_self_tests(json: &Value) -> Option<u64> {
     let ata = &json["ata_smart_self_test_log"]["standard"];
     if ata.is_object() {
@@ -287,7 +291,8 @@ fn failures(json: &Value) -> (Vec<String>, bool) {
     (failures, is_hot)
 }
 
-/// The temperature at which the disk is too hot. `None` for an NVMe disk that states no limit, because it warns by itself.
+/// The temperature in °C at which the disk is too hot. `None` for an NVMe disk that states no limit, because such a disk reports
+/// overheating in its Critical Warning field.
 fn temperature_limit(json: &Value) -> Option<i64> {
     // Ignore limits below 50 °C: some SSDs report a limit of 40 °C, and exceed it in normal use.
     let stated = ["op_limit_max", "drive_trip"].into_iter().find_map(|key| {
@@ -306,7 +311,7 @@ fn wear_percent(json: &Value) -> Option<u64> {
     json["nvme_smart_health_information_log"]["percentage_used"]
         .as_u64()
         .or(json["scsi_percentage_used_endurance_indicator"].as_u64())
-        // Ignore this value for an ATA disk, because smartctl may have guessed it.
+        // Ignore `endurance_used` for an ATA disk (one with attributes), because smartctl may have guessed the value.
         .or(json["endurance_used"]["current_percent"]
             .as_u64()
             .filter(|_| attributes(json).is_empty()))
@@ -351,7 +356,7 @@ fn ata_wear_percent(json: &Value) -> Option<u64> {
         return statistic;
     };
     let raw = raw_of(attribute).filter(|raw| *raw <= 100 && name_of(attribute) == "SSD_Life_Left");
-    // Some of Phison's firmware has the life that is left in the raw value, and the wear in the normalized one.
+    // Some Phison firmware swaps the two values: the raw value is the remaining life, and the normalized value is the wear.
     if json["model_family"]
         .as_str()
         .is_some_and(|it| it.starts_with("Phison"))
@@ -360,9 +365,11 @@ fn ata_wear_percent(json: &Value) -> Option<u64> {
     }
     let used = Some(100_u64.saturating_sub(left));
     match (left, raw) {
-        // The statistic of some disks begins again at 0 when it has reached 100.
+        // The attribute says that the disk is worn out. The endurance statistic of some disks wraps to 0 at 100, so take the
+        // higher of the two values.
         (..=1, Some(..=1)) => statistic.max(used),
-        // On other disks the statistic is always 255.
+        // The endurance statistic of some disks is always 255. If the attribute shows more than 10% of life left, use the
+        // attribute.
         (11..=100, _) if is_stuck => used,
         _ => statistic.or(used),
     }
