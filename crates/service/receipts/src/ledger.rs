@@ -1,4 +1,5 @@
-//! The receipts of one document.
+//! A ledger: the receipts that are stored in one document of the pool. A receipt records the request and the result for one
+//! idempotency key.
 
 use std::collections::BTreeMap;
 
@@ -17,13 +18,14 @@ const KEPT_S: i64 = 24 * 3600;
 const KEPT_AT_LEAST_S: i64 = 3600;
 const DOCUMENT_MAX_BYTES: usize = 32 << 10;
 const ANSWER_MAX_BYTES: usize = 8 << 10;
-/// When a document is full, this many of its newest results are kept in preference to old keys.
+/// When a ledger is full, the stored answers of older requests are dropped first. The answers of this many newest requests are
+/// kept longer: finished receipts that are older than an hour are dropped before them.
 const NEWEST_RESULTS: usize = 2;
 
 /// The state of the object that a request changes, before the request's first attempt.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Before {
-    /// The UUID of its volume, or the UUID that the new volume gets.
+    /// The UUID of the volume that the request changes, or the UUID that a new volume gets.
     pub volume: Option<Uuid>,
     /// The size of that volume.
     pub size_bytes: u64,
@@ -31,7 +33,7 @@ pub struct Before {
     pub exists: bool,
 }
 
-/// What a retry finds, other than a failure.
+/// What the receipt of an idempotency key holds for a retry, unless the retry must fail.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Found {
     /// The answer to the first request.
@@ -47,12 +49,12 @@ enum State {
     Open { topic: String, before: Before },
     /// The request has begun, and must never be repeated.
     Begun,
-    /// The request did not finish, and another request on its topic has arrived since.
+    /// The request did not finish, and a later request has changed the same object. So it must not be repeated.
     Superseded,
     /// The request's [`Answer`]. It is kept as raw JSON, so that an answer of a newer version cannot make other receipts
     /// unreadable.
     Answered(Value),
-    /// A [`Failure`].
+    /// The request's [`Failure`], as raw JSON.
     Failed(Value),
     /// The request has succeeded. Its answer was too large, or was dropped to make room.
     Succeeded,
@@ -99,9 +101,9 @@ fn already_done() -> Failure {
 }
 
 impl Ledger {
-    /// The body of its document.
+    /// Encodes the ledger as JSON, the form in which the pool stores it.
     fn encode(&self) -> Vec<u8> {
-        // All keys are strings, so this cannot fail.
+        // All map keys are strings, so serializing cannot fail.
         serde_json::to_vec(self).unwrap_or_default()
     }
 
@@ -191,12 +193,13 @@ impl Ledger {
             Err(failure) if may_pass(failure) => return,
             Err(failure) => json(failure).map_or(State::NotSucceeded, State::Failed),
         };
-        // The size limit can be ignored here: even if the result must be dropped, the receipt is at most a few bytes longer than
-        // before.
+        // Ignore whether the ledger is within its size limit. `put` drops a result that does not fit, and the receipt is then at
+        // most a few bytes longer than it was after `begin`.
         self.put(identity, state, now);
     }
 
-    /// Keeps the unfinished requests on a topic, other than `own`, from being repeated.
+    /// Marks the unfinished requests on `topic` as superseded, so that a retry does not repeat them. A topic names one thing that
+    /// requests change, such as a volume's size. The request with the identity `own` is left as it is.
     pub fn supersede(&mut self, topic: &str, own: Option<&Identity>) {
         for (key, receipt) in &mut self.0 {
             if matches!(&receipt.state, State::Open { topic: its, .. } if its == topic)
@@ -207,8 +210,9 @@ impl Ledger {
         }
     }
 
-    /// Stores a receipt, and returns whether the document is within its limit. To make room it drops older results, then finished
-    /// keys that are older than an hour, then the newest results, and last unfinished keys that are older than an hour.
+    /// Stores a receipt, and returns whether the ledger is within its size limit. To make room it drops, in this order: the
+    /// stored results of all but the newest requests, finished receipts older than an hour, the newest results, and unfinished
+    /// receipts older than an hour.
     fn put(&mut self, identity: &Identity, state: State, now: Timestamp) -> bool {
         let now = now.as_second();
         self.0.retain(|_, receipt| now - receipt.at < KEPT_S);
@@ -412,7 +416,8 @@ mod tests {
     fn a_full_document_drops_answers_but_no_key_of_the_last_hour() {
         let (mut ledger, wanted) = (Ledger::default(), grant("v", "rw"));
         let answer = Answer::Metrics("x".repeat(1000));
-        // Each request encodes the whole document, so a short run begins with one that is nearly full.
+        // Each request encodes the whole ledger, so filling it is slow. The short test run therefore starts with a nearly full
+        // ledger.
         let stored: usize = if random::is_long() { 0 } else { 280 };
         for number in 1..=stored {
             let Identity { key, request, .. } = identity("t", &number.to_string(), &wanted);

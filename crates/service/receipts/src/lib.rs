@@ -19,9 +19,10 @@ pub use subject::{Conflicts, Subject, may_use_reserve, new_volume, only_revokes}
 
 /// The kind of the pool's documents that hold receipts.
 pub const KIND: &str = "receipts";
-/// Receipts are spread over this many documents, so that a commit writes few of them.
+/// Receipts are spread over this many pool documents, so that each commit rewrites only a small part of the receipts.
 const DOCUMENTS: u8 = 32;
-/// A tenant has its own documents, so that its keys never displace those of others.
+/// How many pool documents hold the receipts of one tenant. Each tenant has its own documents, so that its idempotency keys never
+/// push out those of other senders.
 const DOCUMENTS_OF_TENANT: u8 = 4;
 const KEY_MAX_BYTES: usize = 255;
 
@@ -68,7 +69,8 @@ impl Identity {
             .advise("send it without one"));
         }
         let mut request = request.clone();
-        // Ignore the server's name, because a standby adds its own name when it forwards this request.
+        // Leave the field `server` out of the hash. A standby fills in its own name when it forwards this request, and a retry
+        // through another server must still count as the same request.
         if let Request::DeviceAdd(add) = &mut request {
             add.server = None;
         }

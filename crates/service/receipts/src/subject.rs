@@ -21,7 +21,7 @@ pub enum Subject<'a> {
         /// The grantee, as it was sent.
         initiator: &'a str,
     },
-    /// Whether there is a snapshot.
+    /// Whether a snapshot with this name exists.
     Snapshot {
         /// Its volumes.
         volumes: &'a [String],
@@ -39,7 +39,8 @@ impl<'a> Subject<'a> {
             Request::VolumeDelete(delete) => Self::Existence(&delete.name),
             Request::VolumeGrow(grow) => Self::Size(&grow.name),
             Request::VolumeSet(set) => Self::Settings(&set.name),
-            // A grant to a domain is never repeated: deleting the domain removes its grants without superseding their receipts.
+            // An interrupted grant to a fence domain is never repeated. Deleting the domain removes its grants, but does not mark
+            // their receipts as superseded. So a retry could bring back a grant that was removed.
             Request::Grant(grant) if Grantee::parse(&grant.initiator).domain().is_some() => {
                 return None;
             }
@@ -63,7 +64,7 @@ impl<'a> Subject<'a> {
         })
     }
 
-    /// Its volume, or the first of them.
+    /// The volume that the request changes. For a snapshot of several volumes, the first one by name.
     pub fn volume(self) -> Option<&'a str> {
         match self {
             Self::Existence(volume)
@@ -78,21 +79,23 @@ impl<'a> Subject<'a> {
 const EXISTENCE: &str = "existence";
 const SIZE: &str = "size";
 const SETTINGS: &str = "settings";
-/// All grants of a volume are one topic, because a grant to a prefix overlaps with others.
+/// All grants of a volume count as one topic (see [`Conflicts`]), because a grant to a prefix of initiator names overlaps with
+/// the grants to single initiators.
 const GRANTS: &str = "grants";
-/// All snapshots with one name are one topic, because their sets of volumes can overlap.
+/// All snapshots with one name count as one topic (see [`Conflicts`]), because their sets of volumes can overlap.
 const SNAPSHOT: &str = "snapshot";
 
-/// Describes which unfinished requests a request supersedes, because repeating them would undo it. A *topic* names all requests
-/// that change the same thing.
+/// Describes which interrupted requests must not be repeated after this request, because a repeat would undo it. This request
+/// *supersedes* them. A *topic* identifies one thing that requests change, such as the size of a certain volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conflicts {
-    /// Requests with the same lock run one at a time.
+    /// The name of the lock that the request takes. Requests with the same lock run one at a time.
     pub lock: String,
     /// The request's own topic first, then the others that it affects. After the request, no unfinished request on these topics
     /// is repeated.
     pub topics: Vec<String>,
-    /// The tenants that own the request's volumes. Only their receipts and the provider's can concern the same objects.
+    /// The tenants that own the request's volumes. Only the receipts of these tenants and of the provider (the pool's operator)
+    /// can concern the same objects.
     pub tenants: BTreeSet<String>,
 }
 
@@ -103,13 +106,15 @@ impl Conflicts {
             Request::VolumeCreate(new) => (&new.name, &[EXISTENCE], None),
             Request::SnapshotClone(clone) => (&clone.new.name, &[EXISTENCE], None),
             Request::VolumeDelete(delete) => (&delete.name, &[EXISTENCE], None),
-            // Supersede all topics of the old name, because later requests use the topics of the new name.
+            // After a rename, no interrupted request for the old name may be repeated. Later requests use the new name, so they
+            // would not supersede those requests.
             Request::VolumeRename(rename) => {
                 (&rename.name, &[EXISTENCE, SIZE, SETTINGS, GRANTS], None)
             }
             Request::TenantAssign(it) => (&it.volume, &[EXISTENCE, SIZE, SETTINGS, GRANTS], None),
             Request::VolumeGrow(grow) => (&grow.name, &[SIZE], None),
-            // Also supersede an unfinished create, because repeating it would apply its original settings again.
+            // Also supersede an interrupted `VolumeCreate` of this name, because repeating it would apply its original settings
+            // again.
             Request::VolumeSet(set) => (&set.name, &[SETTINGS, EXISTENCE], None),
             Request::Grant(grant) => (&grant.volume, &[GRANTS], None),
             Request::GrantRemove(grant) => (&grant.volume, &[GRANTS], None),
@@ -151,7 +156,8 @@ impl Conflicts {
         })
     }
 
-    /// Whether the document with this name and body may have a receipt that the request supersedes.
+    /// Whether the pool document with this name and body may hold the receipt of an interrupted request that this request
+    /// supersedes.
     pub fn concern(&self, document: &str, body: &[u8]) -> bool {
         let is_of_owner =
             api::names::tenant::of(document).is_none_or(|it| self.tenants.contains(it));
@@ -168,8 +174,8 @@ fn names<'a>(volumes: &'a [String], domain: &'a Option<String>) -> Vec<&'a str> 
     volumes.iter().chain(domain).map(String::as_str).collect()
 }
 
-/// Whether a request can only take access away. Such a request is safe to carry out twice, and must not fail for lack of a
-/// receipt.
+/// Whether a request can only take access away. Such a request is safe to carry out twice, so it must run even if its receipt
+/// cannot be stored.
 pub fn only_revokes(request: &Request) -> bool {
     match request {
         Request::Grant(grant) => grant.access == api::model::AccessRight::None,
@@ -177,8 +183,8 @@ pub fn only_revokes(request: &Request) -> bool {
     }
 }
 
-/// Whether the receipt of a request may use the reserve of a full configuration. Such a request makes room or protects data, and
-/// is not safe to carry out twice.
+/// Whether a request's receipt may be stored although the pool's configuration is too full for ordinary receipts. That is allowed
+/// for requests that free space or protect data. They need a receipt, because they are not safe to carry out twice.
 pub fn may_use_reserve(request: &Request) -> bool {
     match request {
         Request::Grant(grant) => grant.access == api::model::AccessRight::ReadOnly,
