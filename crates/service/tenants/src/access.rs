@@ -21,7 +21,8 @@ pub(crate) const KIND: DocumentKind<Access> = DocumentKind::new("tenant-access")
 const TOKENS_MAX: usize = 64;
 const ACCOUNTS_MAX: usize = 256;
 
-/// The tokens and CHAP accounts of one tenant. An unknown field is a parse error, because it may restrict an entry.
+/// The tokens and CHAP accounts of one tenant. An unknown field is a parse error, because a newer version may have added the
+/// field to restrict access, and ignoring it would allow too much.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Access {
@@ -99,8 +100,8 @@ impl Tenants {
         edit: impl FnOnce(&mut Access) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         self.change(|| {
-            // Read the pool again first. An earlier removal that was reported as failed may have taken effect, and must not be
-            // undone.
+            // Read the tenants from the pool again before editing. An earlier removal of a token or account may have been
+            // reported as failed and still have taken effect. Editing the cached copy would bring that entry back.
             self.put_in_force(self.read()?);
             let mut access = Arc::unwrap_or_clone(self.get(name)?.access);
             let result = edit(&mut access)?;
@@ -205,7 +206,8 @@ impl Tenants {
         self.accounts(name)
     }
 
-    /// Removes a CHAP account. Once the last one is gone, initiators can log in only from the tenant's networks.
+    /// Removes a CHAP account of the tenant `name`. Without any account, the tenant's initiators can log in only from the
+    /// networks in its setting `from`.
     pub(crate) fn remove_account(
         &self,
         name: &str,

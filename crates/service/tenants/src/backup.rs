@@ -143,7 +143,8 @@ impl Tenants {
         .map(drop)
     }
 
-    /// Gives a restored tenant its quota, its rules and its accounts. Health warns if the pool lacks its devices.
+    /// Gives a restored tenant its real quota, its placement rules and its CHAP accounts. If the rules name devices that the pool
+    /// lacks, the restore still succeeds, and health warns.
     ///
     /// # Errors
     /// The pool cannot store them.

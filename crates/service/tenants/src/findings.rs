@@ -1,4 +1,4 @@
-//! The warnings about tenants in the provider's health.
+//! The health warnings about tenants, for the provider: the operator of the whole pool.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,8 @@ use volume_manager::{Access, Pool};
 use crate::Tenants;
 
 impl Tenants {
-    /// What the provider must know about its tenants. `has_chap` says whether the provider's own target requires CHAP.
+    /// The health warnings about tenants, for the provider (the pool's operator). `has_chap` says whether the provider's own
+    /// target requires CHAP.
     pub fn findings(&self, has_chap: bool) -> Vec<Finding> {
         if self.is_empty() {
             return Vec::new();
@@ -25,7 +26,8 @@ impl Tenants {
             Finding::new("no-room-for-tenants", "", Level::Warning, failure.message)
                 .advise(failure.advice.unwrap_or_default())
         });
-        // A tenant can claim the name of any initiator, so the provider's own volumes need CHAP.
+        // Warn if a volume of the provider is granted to an initiator while CHAP is off: a tenant's guest could log in under that
+        // initiator's name.
         let mut granted = self.granted.lock();
         let open = granted.first(&self.parts.pool).filter(|_| !has_chap).map(|name| {
             let what = format!(
@@ -42,7 +44,8 @@ impl Tenants {
     }
 }
 
-/// Tracks the provider's own volumes that grant access to any initiator. Only volumes that have changed are examined again.
+/// Tracks the provider's own volumes that grant access to at least one initiator. Only volumes that have changed are examined
+/// again.
 pub(crate) struct GrantedVolumes {
     changed: ChangedVolumes,
     names: BTreeMap<u16, String>,

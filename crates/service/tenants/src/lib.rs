@@ -1,7 +1,8 @@
 //! Tenants: customers that share a pool, and learn nothing of each other.
 //!
-//! The pool stores each tenant, and enforces its quota. This crate puts the stored tenants in force at the portals, the limiters,
-//! the tokens and the event log. It also has the [view] through which a tenant uses the API.
+//! The *provider* is the operator of the whole pool. The pool stores each tenant, and enforces its quota. This crate puts the
+//! stored tenants in force at the portals, the rate limiters, the tokens and the event log. It also has the [view] through which
+//! a tenant uses the API.
 //!
 //! A tenant's volumes, domains and schedules are ordinary ones with the name `TENANT/NAME`. Three places keep tenants apart:
 //!
@@ -10,9 +11,10 @@
 //! - The view refuses every request and answer that it does not list.
 //! - The pool checks the quota under its lock, before the commit that takes the space.
 //!
-//! A command waits for its rate limits before the gate, so no drain waits for it. A waiting command is also *set aside*: it
-//! counts neither in the command window nor in the connection's buffers. A PREEMPT of the same session can therefore overtake it.
-// The pool's futures are nested almost as deeply as the compiler allows by default.
+//! A SCSI command waits for its rate limits before it passes the logical unit's gate, so a fence never waits for a throttled
+//! command. A waiting command is also *set aside*: it counts neither in the command window nor in the connection's buffers. A
+//! PREEMPT of the same session can therefore overtake it.
+// The compiler's default recursion limit is barely enough for the pool's deeply nested futures.
 #![recursion_limit = "256"]
 #![forbid(unsafe_code)]
 
@@ -45,7 +47,7 @@ use volume_manager::{Pool, PoolError};
 
 use crate::access::Access;
 
-/// The parts of the daemon in which tenants are put in force.
+/// The parts of the daemon that must know the tenants and their settings.
 pub struct Parts {
     /// The control reactor, on which this crate runs its operations on the pool.
     pub control: reactor::Handle,
@@ -93,13 +95,13 @@ pub struct Tenants {
     changing: Mutex<()>,
     /// When each problem in a tenant's health was first seen.
     problems: Mutex<BTreeMap<String, BTreeMap<String, jiff::Timestamp>>>,
-    /// The overview of each tenant that has asked for one, by its UUID.
+    /// The feed of changes behind the command `overview`, by tenant UUID. Only tenants that have sent that command have one.
     feeds: Mutex<BTreeMap<Uuid, Arc<Mutex<view::TenantFeed>>>>,
     granted: Mutex<findings::GrantedVolumes>,
 }
 
 impl Tenants {
-    /// No tenant is in force until [`Tenants::follow`].
+    /// Creates an empty set of tenants. [`Tenants::follow`] reads them from the pool.
     pub fn new(parts: Parts) -> Self {
         Self {
             granted: Mutex::new(findings::GrantedVolumes::new(&parts.pool)),
@@ -122,7 +124,8 @@ impl Tenants {
         done.map_err(|error| explain(&error))
     }
 
-    /// Puts the tenants of the pool in force. The daemon calls it regularly, because a commit that failed may have taken effect.
+    /// Reads the tenants from the pool, and applies their settings. The daemon calls this regularly, because a commit that was
+    /// reported as failed may still have taken effect.
     ///
     /// # Errors
     /// The tenants cannot be read. The previous tenants then stay in force.
@@ -209,7 +212,8 @@ impl Tenants {
             );
         }
         service.set_tenants(at_portals);
-        // After an export, local clients must still present a token, because the event log still names the pool's tenants.
+        // While there are tenants, local clients need a token too. Keep that rule after the pool is exported, because the event
+        // log still names the pool's tenants.
         let had_tenants = stored.is_none() && tokens.has_tenants();
         tokens.set_of_tenants((had_tenants || !all.is_empty()).then(|| {
             all.values()
@@ -257,7 +261,8 @@ impl Tenants {
         }
     }
 
-    /// Refuses a tenant's new idempotency key, once receipts could use up the room that is kept for fences and repairs.
+    /// Checks that a tenant may use a new idempotency key. Each key is stored in the pool's configuration, and must not use up
+    /// the room that is kept there for fences and repairs.
     ///
     /// # Errors
     /// The pool's configuration is three quarters full.
@@ -275,7 +280,7 @@ impl Tenants {
         self.all().is_empty()
     }
 
-    /// All tenants, by name.
+    /// All tenants, sorted by name.
     pub fn list(&self) -> Vec<model::Tenant> {
         let all = self.all();
         let usage = if all.is_empty() {
@@ -336,7 +341,7 @@ impl Tenants {
         }
     }
 
-    /// The login settings that the tenant `name` would have after `request`.
+    /// The login settings that the tenant `name` would have after `request`. Nothing is changed.
     ///
     /// # Errors
     /// The request would fail.
@@ -357,8 +362,8 @@ impl Tenants {
         Ok(stored.at_portals(name))
     }
 
-    /// Whether an initiator of the tenant may need a CHAP account: the tenant has accounts, or has no network that is admitted
-    /// without one.
+    /// Whether an initiator of the tenant may need a CHAP account to log in. That is so if the tenant has accounts, or has no
+    /// network from which logins without CHAP are allowed.
     pub fn has_accounts(&self, name: &str) -> bool {
         self.all()
             .get(name)

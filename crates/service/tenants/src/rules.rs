@@ -41,7 +41,8 @@ impl Tenants {
         self.on_pool(async move |pool| Ok(servers::most_copies(pool, &on).await))
     }
 
-    /// Refuses rules with which the tenant could create no volume.
+    /// Refuses placement rules with which a tenant could create no volume. `on` lists the devices that it may use (empty for
+    /// all), and `copies_min` is its minimum number of copies.
     pub(crate) fn check_rules(
         &self,
         on: &[String],
@@ -116,7 +117,8 @@ impl Tenants {
             .collect()
     }
 
-    /// The warning for one tenant.
+    /// The warning for the tenant `name`, if too few of its devices are usable, or if one of its volumes breaks its placement
+    /// rules.
     fn broken_rule(
         &self,
         name: &str,

@@ -66,7 +66,7 @@ fn in_words(tenant: &Tenant) -> String {
     } else {
         format!(", from {}", tenant.from.join(" "))
     };
-    // The tenant can read this text too, so it must not name a device.
+    // This text goes into an event that the tenant can read too, and tenants must not learn the names of devices.
     let rules = [
         tenant
             .copies_min

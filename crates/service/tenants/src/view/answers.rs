@@ -54,7 +54,8 @@ fn volume(volume: &mut Volume) {
         origin.snapshot.iter_mut().for_each(shorten);
         withhold(&mut origin.trouble);
     }
-    // Keep only the volume's own damaged ranges. The others are in the tables of hidden stores and slabs.
+    // Keep only the damaged ranges of the volume itself. The other ranges belong to hidden volumes (stores and slabs), which a
+    // tenant must not see.
     volume.damaged.retain(|range| range.volume == full_name);
     for range in &mut volume.damaged {
         shorten(&mut range.volume);
@@ -214,7 +215,7 @@ fn schedule(schedule: &mut api::model::Schedule) {
         .map(|_| "no snapshot could be taken; take one by hand to see why".to_owned());
 }
 
-/// The codes of the failures that concern only a tenant's request or its own objects.
+/// The failure codes whose messages a tenant may see, because they concern only its request or its own objects.
 const SHOWN_CODES: &[Code] = &[
     Code::Exists,
     Code::NotFound,
@@ -231,9 +232,9 @@ const SHOWN_CODES: &[Code] = &[
     Code::JobWaits,
 ];
 
-/// Converts a failure into what the tenant `name` may see. The text is kept only if the cause lies in the request or in the
-/// tenant's own objects. The failure's kind and code decide that, not its text, because any word could be a disk's path or a
-/// server's name.
+/// Converts a failure into what the tenant `name` may see. The message is kept only if the cause lies in the request or in the
+/// tenant's own objects. The failure's kind and code decide that. Filtering the message would not be safe, because any word in it
+/// could be a disk's path or a server's name.
 pub(super) fn failure(name: &str, mut failure: Failure) -> Failure {
     let instead = match (failure.kind, failure.code) {
         (_, Code::NoSpace) => {

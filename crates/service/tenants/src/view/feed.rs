@@ -1,5 +1,5 @@
-//! The overview and the history of a tenant. The tenant's feed of changes is filtered from the provider's feed, and has its own
-//! cursors.
+//! The commands `overview` and `history` for a tenant. The overview is a feed of changes, which a client follows with a cursor. A
+//! tenant's feed is filtered from the feed of the whole pool, and has its own cursors.
 
 use api::commands;
 use api::failure::{Code, Failure};
@@ -45,7 +45,9 @@ impl View<'_> {
                 .for_each(shorten);
             volume.devices.clear();
         }
-        // Session keys name no tenant, so pass them all on. Removing another tenant's session changes nothing in this feed.
+        // Keep only the removals of this tenant's objects, without the tenant's prefix. The key of a session does not name its
+        // tenant, so keep all removed sessions. That reveals nothing: this feed ignores the removal of a session that it never
+        // had.
         let removed = all
             .removed
             .iter()

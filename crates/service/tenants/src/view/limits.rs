@@ -10,13 +10,15 @@ use logical_unit::Cost;
 
 use super::View;
 
-/// How often a request that waits checks that its client is still there.
+/// While a request waits for the rate limit, how often it checks that its client is still connected.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
-/// How often a write that waits for the rate limit sends an empty write, so that its transfer does not time out.
+/// While a `TransferWrite` waits for the rate limit, how often an empty write is sent to the daemon. Without those, the daemon
+/// would time out the upload that the write belongs to.
 const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(5);
 
-/// What the parts of a write count against the rate limits. Zeroes count like a guest's discard, or like data if the volume has
-/// to write them. No request counts more than the largest valid one.
+/// What the parts of a `TransferWrite` cost against the tenant's rate limits. A range of zeroes costs as much as a guest's
+/// discard if the volume `deallocates`, and as much as written data otherwise. Oversized lengths are capped at the largest valid
+/// ones.
 fn costs(parts: &[TransferPart], capacity_bytes: u64, deallocates: bool) -> Vec<Cost> {
     let (mut data_bytes, mut zero_bytes) = (0, 0_u64);
     for part in parts {
@@ -97,7 +99,7 @@ mod tests {
             [Cost::Transfer(3), Cost::Deallocation(1500)]
         );
         assert_eq!(costs(&parts, 1000, false), [Cost::Transfer(1503)]);
-        // A request that only keeps the transfer alive never waits.
+        // A write without parts, which only keeps an upload from timing out, costs nothing and so never waits.
         assert_eq!(costs(&[], 1000, false), []);
     }
 }

@@ -29,7 +29,8 @@ struct View<'a> {
     operator: &'a Operator,
 }
 
-/// Passes on the progress of a job, under the name that the tenant knows.
+/// Forwards a job's progress to the tenant's client, with the tenant's prefix removed from the volume name. Drops all other
+/// frames.
 struct Progress<'a>(&'a mut dyn Sink);
 
 impl Sink for Progress<'_> {
@@ -82,7 +83,7 @@ impl Tenants {
 }
 
 impl View<'_> {
-    /// The tenant, as it may see itself.
+    /// The tenant's own settings and usage, without the names of its devices.
     fn own_tenant(&self) -> Result<api::model::Tenant, Failure> {
         Ok(api::model::Tenant {
             on: Vec::new(),
@@ -90,7 +91,7 @@ impl View<'_> {
         })
     }
 
-    /// Asks the daemon with full names, and returns its whole reply.
+    /// Runs `command` on the daemon, and returns the unfiltered reply. The names in `command` must have the tenant's prefix.
     fn ask<C: Command>(&self, command: C) -> Result<C::Reply, Failure> {
         Reply::from_answer(
             self.daemon
@@ -98,7 +99,8 @@ impl View<'_> {
         )
     }
 
-    /// Asks the daemon with full names, and returns what the tenant may see of its reply.
+    /// Runs `command` on the daemon, and returns only what the tenant may see of the reply. The names in `command` must have the
+    /// tenant's prefix.
     fn seen<C: Command>(&self, command: C) -> Result<C::Reply, Failure> {
         self.shown(self.ask(command)?)
     }
@@ -113,7 +115,8 @@ impl View<'_> {
         if requests::takes_room(request.without_key())
             && let Err(no_room) = tenants.check_room()
         {
-            // There is no room for a new request, but a retry with a known idempotency key still gets its first answer.
+            // The pool's configuration has no room for a new request. But a retry with a known idempotency key must still get the
+            // answer to its first attempt.
             let Request::Keyed(keyed) = &mut request else {
                 return Err(no_room);
             };

@@ -213,8 +213,8 @@ impl View<'_> {
                 "take one by hand to see why",
             );
         }
-        // Pass on these kinds of the provider's problems. The tenant's own grants and guests cause them, and they name nothing
-        // else.
+        // Show the tenant the problems of these kinds from the pool's health. The tenant's own grants and guests cause them, and
+        // their messages name only the tenant's objects.
         let prefix = format!("{}/", self.name);
         for problem in of_provider {
             if problem.id.split_once(':').is_some_and(|(kind, of)| {

@@ -8,13 +8,15 @@ use api::protocol::{QuorumLocation, Shape};
 
 use super::View;
 
-/// How many grants a volume may have before one that gives access is refused. Grants take room in the pool's configuration.
+/// How many grants a tenant's volume may have before a new `rw` or `ro` grant is refused. The limit exists because grants take
+/// room in the pool's configuration.
 const GRANTS_MAX: usize = 256;
 
 /// How many grants a volume may have before even a grant that takes access away is refused.
 const REVOKES_MAX: usize = 4 * GRANTS_MAX;
 
-/// How many grants of `none` a volume can always have. They fit into one page of the configuration.
+/// How many grants of `none` a tenant may add to a volume even when the pool's configuration has no room for tenants. That many
+/// fit into one page of the configuration.
 const REVOKES_RESERVED: usize = 16;
 
 /// The name by which a tenant refers to its quorum device. The daemon chooses the actual device.
@@ -30,8 +32,8 @@ fn too_many_grants() -> Failure {
         .advise("remove old grants, or grant a prefix")
 }
 
-/// Whether a request takes more room in the pool's configuration. Grants are not listed here, because `translate` checks the room
-/// for each.
+/// Whether a request makes the pool's configuration larger. Grants are not listed here, because `translate` checks for each grant
+/// whether the configuration has room.
 pub(super) fn takes_room(request: &Request) -> bool {
     use Request as R;
     match request {
@@ -79,7 +81,7 @@ fn check_methods(mut methods: impl Iterator<Item = impl ToString>) -> Result<(),
 }
 
 impl View<'_> {
-    /// The full name of a volume, domain or schedule.
+    /// Returns `TENANT/NAME` for the name of a volume, domain or schedule of this tenant. Fails for an invalid name.
     pub(super) fn full(&self, name: &str) -> Result<String, Failure> {
         match object_name(name) {
             Ok(_) => Ok(tenant::join(Some(self.name), name)),
@@ -121,7 +123,8 @@ impl View<'_> {
         if new.provider_limits.is_some() {
             return Err(only_provider("set the provider's limits"));
         }
-        // Set empty provider limits, so that the limits in the request count as the tenant's own and not as the provider's.
+        // A volume has rate limits of its tenant and of the provider. If `provider_limits` is absent, the limits in the request
+        // count as the provider's. So set it to an empty value, which makes them the tenant's own.
         new.provider_limits = new
             .iops
             .or(new.rate_bytes_per_second)
@@ -272,8 +275,8 @@ impl View<'_> {
                     .iter()
                     .filter(|old| old.initiator != "*" && old.access == AccessRight::None);
                 match (old, it.access) {
-                    // Turning a `none` grant into access needs room. Otherwise the room that is reserved for revoking could be
-                    // used repeatedly.
+                    // Changing a `none` grant to `ro` or `rw` requires room in the configuration. Otherwise a tenant could add
+                    // grants without end: add a `none` grant from the reserved ones, change it, and repeat.
                     (Some(AccessRight::None), AccessRight::ReadOnly | AccessRight::ReadWrite) => {
                         self.tenants.check_room()
                     }
