@@ -1,7 +1,8 @@
 //! Connections that the witness opens for servers that cannot reach it. A server uses such a connection as if it had opened it.
 //!
 //! The witness offers a connection inside TLS. Both ends then leave TLS, and the server keeps the socket. When the server has a
-//! request for the witness, it begins a new handshake on that socket as the client. So the witness gains no extra rights.
+//! request for the witness, it begins a new TLS handshake on that socket as the client. So the witness has no more rights than on
+//! a connection that the server has opened.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Read};

@@ -34,7 +34,8 @@ pub(crate) enum Hello {
     /// The I/O of a disk follows. The answer is a [`DiskFacts`](crate::wire::DiskFacts).
     Disk {
         path: std::path::PathBuf,
-        /// Set if the active server opens the disk as a new device, or to bring it back into the pool: that server's ballot.
+        /// The active server's ballot, if that server opens the disk as a new device or to bring it back into the pool. The
+        /// lender may then reopen a disk that has failed or was swapped.
         reopen: Option<Ballot>,
     },
     /// Like `Disk`, but opens a lane: an additional connection to a disk that the caller has already taken.
@@ -80,8 +81,8 @@ pub struct Channel {
 }
 
 impl Channel {
-    /// Connects to the computer with this fingerprint, at whichever of its links answers first. A connection that the computer
-    /// has offered is tried after the first link.
+    /// Connects to the computer with the fingerprint `expected`, at whichever of its links answers first. If that computer is a
+    /// witness that has [offered a connection](crate::callbacks), the offered connection is tried after the first link.
     pub(crate) fn dial(
         identity: &Arc<Identity>,
         links: &[SocketAddr],

@@ -69,7 +69,7 @@ pub struct LentDisk {
     computer: Computer,
     size_bytes: AtomicU64,
     alignment_bytes: usize,
-    /// The lender of this computer, also for a remote disk. It knows the ballot of the local server.
+    /// This computer's lender. A remote disk needs it too, because it has the ballot of the local server.
     lender: Arc<Lender>,
     way: Way,
     unflushed: Unflushed,
@@ -123,8 +123,8 @@ impl LentDisk {
         }
     }
 
-    /// Sends a request that only lenders from version 0.3.0 on get. For an older lender, which may close the connection at an
-    /// unknown request, it fails with `Unsupported` instead.
+    /// Sends a request if the lender runs version 0.3.0 or later. Otherwise it sends nothing and fails with `Unsupported`,
+    /// because an older lender may close the connection at an unknown request.
     async fn ask_if_recent(&self, request: Frame) -> io::Result<Frame> {
         match self.remote()? {
             remote if remote.has_given_token() => remote.ask(request).await,
@@ -530,8 +530,8 @@ impl BlockDevice for LentDisk {
         Ok(())
     }
 
-    /// Answers without asking the lender. A lender never forgets its fence, and if another server has raised the fence, the next
-    /// write fails.
+    /// Compares the ballot of the last take with this server's, without asking the lender. That is safe: a lender never forgets
+    /// its highest ballot, and if another server has taken the disk with a higher one, the next write fails.
     async fn is_taken_with(&self, key: u64) -> io::Result<bool> {
         let taken = match &self.way {
             Way::Local(local) => Some(local.writer.lock().ballot),

@@ -18,7 +18,7 @@ const CHECKED_BYTES: usize = 24;
 /// A server's right to write, from its takeover until it stops serving the pool. A higher ballot fences all lower ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Ballot {
-    /// Higher than every epoch that the server had seen.
+    /// Higher than every epoch that the server had seen when it began its takeover.
     pub epoch: u64,
     /// The server's key. It decides between servers that choose the same epoch.
     pub key: u64,

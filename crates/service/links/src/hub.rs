@@ -55,7 +55,7 @@ pub struct Setup {
     pub reactors: Reactors,
     /// Opens a file or block device of this computer.
     pub open_file: fn(&Path) -> Result<FileDevice, Failure>,
-    /// Called when another server has fenced this computer's server, before that server gets an answer.
+    /// Called when another server has fenced this computer's server, before the fencing server gets its answer.
     pub on_fenced: fn(),
 }
 
@@ -139,8 +139,8 @@ impl Links {
         )
     }
 
-    /// Starts listening, unless that was done already. If the computer has no roster yet, this also resets its fence and creates
-    /// its TLS key if that is missing.
+    /// Starts listening, unless that was done already. If the computer has no roster yet, this also resets the ballot in
+    /// `STATE/fence` to zero, and creates the TLS key if that is missing.
     pub fn start(self: &Arc<Self>) -> Result<(), Failure> {
         let _changing = self.changing.lock();
         if self.started.get().is_some() {
@@ -301,8 +301,9 @@ impl Links {
         self.started.get()?.lender.term()
     }
 
-    /// Durably fences all servers whose ballot is below `ballot`. A computer that joins calls this before it stores its roster,
-    /// and therefore before it lends a disk, because it may have lost a fence that the pool relied on.
+    /// Durably fences all servers whose ballot is below `ballot`. A joining computer may have lost its fence file, and the pool
+    /// may rely on the ballot that was in it. So the computer calls this before it stores its roster, and therefore before it
+    /// lends a disk.
     pub fn raise_fence(&self, ballot: Ballot) -> Result<(), Failure> {
         self.started()?.lender.raise(ballot).map_err(|error| {
             Failure::failed(format!(
@@ -383,7 +384,8 @@ impl Links {
         let link = link.map_err(|error| unreachable(&peer.name, &error))?;
         let begun = Instant::now();
         let answer = channel.ask(&peer.name, request);
-        // Only half of the timeout is required, because a socket's timeout may expire slightly early.
+        // Count the failure as a timeout if it came after half of `patience`, because a socket's timeout may expire slightly
+        // early.
         if answer.is_err() && begun.elapsed() > patience / 2 {
             self.unanswered.note(&peer.fingerprint, link);
         }
@@ -407,7 +409,7 @@ impl Links {
     ) -> Result<(), Failure> {
         let mut channel = self.dial(peer, links, CONNECT)?;
         let answer = channel.ask(&peer.name, &Hello::Roster(roster.clone()));
-        // This provides statistics even for a link that no disk uses.
+        // Record the connection's TCP statistics, so that a link that no disk uses is measured too.
         if let Ok((link, sample)) = channel.measure() {
             self.traffic.note(&peer.name, link, sample);
         }

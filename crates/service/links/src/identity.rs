@@ -1,7 +1,7 @@
 //! `STATE/link.pem`: the key and the self-signed certificate of this computer, and the TLS settings of both ends.
 //!
-//! No authority is involved. A computer knows another by the fingerprint of its certificate, which the invitation has exchanged.
-//! Certificates do not expire, and their names are not compared.
+//! No certificate authority is involved. A computer knows another by the fingerprint of its certificate. The fingerprints are
+//! exchanged when a computer joins with an invitation. Certificates do not expire, and their names are not compared.
 
 use std::io;
 use std::path::Path;
@@ -117,7 +117,8 @@ fn generate(path: &Path) -> io::Result<Vec<u8>> {
     Ok(pem.into_bytes())
 }
 
-/// Accepts every certificate whose key has signed the handshake. The fingerprint is compared before anything is sent or done.
+/// A certificate verifier that accepts every certificate whose key has signed the handshake. The code that uses the connection
+/// checks the certificate's fingerprint, before it sends data or carries out a request.
 #[derive(Debug)]
 pub(crate) struct OwnsItsKey(pub(crate) Arc<CryptoProvider>);
 

@@ -1,5 +1,5 @@
-//! Limits the number of lanes on a computer, incoming and outgoing together. With 64 reactors and 24 disks, it could otherwise
-//! have 1,536.
+//! Limits the number of lanes on a computer, incoming and outgoing together. Without a limit, a computer with 64 reactors and 24
+//! disks could have 1,536 lanes.
 
 use std::sync::Arc;
 

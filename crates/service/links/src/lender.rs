@@ -1,10 +1,10 @@
 //! The disks of this computer, and which server may write to them.
 //!
 //! The *fence* is the highest ballot that this computer has seen. A server *takes* a disk to become its writer. Invariants:
-//! - The fence only rises. It is durable before any take with that ballot is answered.
+//! - The fence only rises. A new fence is stored durably before any take with its ballot is answered.
 //! - Raising it stops the writers of all disks at once.
 //! - A disk has at most one writer. A take is answered only after all writes of earlier writers have ended and were flushed.
-//! - A writer may have several connections. They share the writer's token, so one take blocks and drains them all.
+//! - A writer may have several connections. They share the writer's token, so the next take blocks and drains them all.
 //! - A server that reconnects takes the disk again, so a write from its old connection cannot land after a newer one.
 
 use std::collections::BTreeMap;
@@ -55,7 +55,7 @@ pub(crate) struct Disk {
     writer: AtomicU64,
     /// Writes that were admitted and have not ended.
     writing: AtomicU64,
-    /// The latest take: its ballot and the number of its request.
+    /// The ballot and the request number of the latest take of this disk. A take with a lower pair fails.
     claim: Mutex<(Ballot, u64)>,
 }
 
@@ -79,7 +79,7 @@ impl Admitted<'_> {
         self
     }
 
-    /// Ends a write that has succeeded, and remembers its content for a takeover.
+    /// Ends a write that has succeeded, and records what it wrote in [`Disk::memory`], for use after a failover.
     pub(crate) fn remember(mut self, left: Left<'_>) {
         if let Some(change) = self.change.take() {
             change.remember(left);
@@ -147,8 +147,8 @@ impl State {
 
     /// Returns the open disk that `path` now leads to (`node`), or else the disk that was last opened under `path`.
     ///
-    /// Servers may know one disk under several paths. Only the latest path is remembered, so that a new disk at an earlier path
-    /// is not mistaken for a replacement.
+    /// Servers may know one disk under several paths. Only the latest path is remembered. So a different disk that appears at one
+    /// of the earlier paths is not mistaken for a replacement of this disk.
     fn disk(&mut self, path: &Path, node: Option<[u64; 3]>) -> Option<Arc<Disk>> {
         let open = self
             .disks
@@ -244,8 +244,8 @@ impl Lender {
 
     /// Opens the disk at `path`, or returns it if it is open already. Blocks.
     ///
-    /// A disk that has failed or was swapped is closed and opened again if `reopen` is at least as high as the fence, or if no
-    /// server has taken the disk with the current ballot.
+    /// An open disk that has failed or was swapped is closed and opened again in two cases: the ballot `reopen` is at least as
+    /// high as the fence, or no server has taken the disk with the fence's ballot.
     pub(crate) fn open(&self, path: &Path, reopen: Option<Ballot>) -> Result<Arc<Disk>, Failure> {
         let turn = {
             let mut opening = self.opening.lock();
@@ -307,7 +307,7 @@ impl Lender {
             writing: AtomicU64::new(0),
             claim: Mutex::default(),
         });
-        // A reactor must not wait for one disk while it serves others.
+        // Keep the file's I/O from blocking the reactor's thread, because that reactor also serves other disks.
         disk.file.never_block();
         let mut state = self.state.lock();
         state.disks.retain(|(_, disk)| disk.strong_count() > 0);
@@ -318,7 +318,8 @@ impl Lender {
         Ok(disk)
     }
 
-    /// Makes the caller the only writer of `disk`. `number` orders the takes of one ballot.
+    /// Makes the caller the only writer of `disk`. Among takes with the same ballot, the one with the highest request `number`
+    /// wins.
     ///
     /// # Errors
     /// [`Taken`] if the fence is higher.
@@ -328,8 +329,8 @@ impl Lender {
         ballot: Ballot,
         number: u64,
     ) -> io::Result<Writer> {
-        // Call `raise` even if the fence is already that high. Another take may have raised it, and may still be stopping the
-        // local server under the lock.
+        // Call `raise` even if the fence is already that high, in order to wait for its lock. Another take may have raised the
+        // fence, and may still hold that lock while it stops the local server.
         let lender = Arc::clone(self);
         let raised = reactor::unblock(move || lender.raise(ballot)).await;
         raised.map_err(io::Error::other)??;
@@ -348,7 +349,8 @@ impl Lender {
         Ok(Writer { ballot, token })
     }
 
-    /// The disk and the writer for a lane, if the take of `ticket` is still in force.
+    /// Returns the disk and the right to write for a new lane. Fails if the disk was taken or opened again since `ticket` was
+    /// issued.
     pub(crate) fn join(&self, ticket: Ticket) -> Result<(Arc<Disk>, Writer), Failure> {
         let (ballot, disks) = {
             let state = self.state.lock();
@@ -389,8 +391,9 @@ impl Lender {
         }
     }
 
-    /// Admits a write. It is counted before the writer is read, and a take sets the writer before it reads the count. So either
-    /// the take waits for the write, or the write is refused.
+    /// Admits a write if `writer` is the disk's current writer. A write increments `disk.writing` before it reads `disk.writer`,
+    /// and a take changes `disk.writer` before it reads `disk.writing`. So either the take waits for the write, or the write is
+    /// refused.
     pub(crate) fn admit<'a>(&self, disk: &'a Disk, writer: Writer) -> io::Result<Admitted<'a>> {
         disk.writing.fetch_add(1, SeqCst);
         let admitted = Admitted { disk, change: None };

@@ -48,21 +48,22 @@ impl Caller {
     }
 }
 
-/// Answers the requests that are not about the I/O of disks. It checks the caller itself, because a computer that joins is not a
-/// member yet.
+/// Answers the requests that are not about the I/O of disks. The service must check the caller's rights itself, because callers
+/// outside the roster reach it too: a computer that asks to join is not in the roster yet.
 pub trait Service: Send + Sync + 'static {
     /// Reads a request and answers it. It may block.
     fn answer(&self, caller: &Caller, channel: &mut Channel) -> io::Result<()>;
 }
 
-/// Handles an authenticated connection. It calls its last argument once it knows that the caller is a member.
+/// Handles an authenticated connection. If the caller is in the roster, the handler calls its last argument. That protects the
+/// connection from being closed at the connection limit.
 pub(crate) type Handle =
     Arc<dyn Fn(Channel, Fingerprint, Hello, &dyn Fn()) -> io::Result<()> + Send + Sync>;
 
 /// Serves a new connection on a thread of its own.
 pub(crate) type Admit = Arc<dyn Fn(TcpStream) -> io::Result<()> + Send + Sync>;
 
-/// Admits a limited number of connections to `handle`.
+/// Returns a function that passes each new connection to `handle`, with at most [`MOST_CONNECTIONS`] at a time.
 pub(crate) fn admitting(identity: Arc<Identity>, handle: Handle) -> Admit {
     let limit = ConnectionLimit::new(MOST_CONNECTIONS);
     Arc::new(move |socket| admit(socket, &identity, &handle, &limit))

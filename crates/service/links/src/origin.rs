@@ -33,9 +33,9 @@ pub struct Origin {
 /// The first line of a tunnel.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Opening {
-    /// The secret that the active server has written to the pool's devices.
+    /// The secret with which the standby authenticates. The active server has written it to the pool's devices.
     pub secret: String,
-    /// The guest.
+    /// The guest's address, and the standby's portal that the guest has connected to.
     pub origin: Origin,
 }
 

@@ -43,9 +43,9 @@ pub(crate) fn next_id() -> u64 {
     LAST_ID.fetch_add(1, SeqCst) + 1
 }
 
-/// The services that a disk's session needs from the local computer's links.
+/// What a disk's session needs from the local computer: new connections, the ballot, and a place to report on links.
 pub(crate) trait Route: Send + Sync + 'static {
-    /// Connects again, and tries the link `silent` last. Blocks.
+    /// Opens a new connection to the disk. `silent` is a link that has stopped answering, and is tried last. Blocks.
     fn dial(&self, silent: Option<SocketAddr>) -> io::Result<(Handshaken, DiskFacts)>;
     /// Opens a lane on `link`. Blocks.
     fn dial_lane(&self, link: SocketAddr, ticket: Ticket) -> io::Result<(Handshaken, Permit)>;
@@ -79,7 +79,7 @@ impl End {
 #[derive(Default)]
 pub(crate) struct Remote {
     main: Mutex<Queue>,
-    /// The reactors that may have a lane, indexed by reactor ID.
+    /// One slot for each reactor that may have a lane, indexed by reactor ID. The slot holds that reactor's lane, if it has one.
     slots: Vec<(Handle, Mutex<Slot>)>,
     end: OnceLock<End>,
     /// The ballot with which the disk was taken.
@@ -109,8 +109,8 @@ impl Remote {
         answer.await
     }
 
-    /// Sends requests on one connection, so that the lender begins them in this order. The order also holds if they are sent
-    /// again.
+    /// Queues `frames` on one connection, so that the lender begins them in this order. The order also holds if they are sent
+    /// again after a reconnect. Returns a future for each answer.
     pub(crate) fn enqueue<const N: usize>(
         &self,
         frames: [Frame; N],
@@ -153,7 +153,7 @@ impl Remote {
         *self.taken.lock()
     }
 
-    /// Whether the lender has answered the last take with a token, as those from version 0.3.0 on do.
+    /// Whether the lender's answer to the last take had a token for lanes. Lenders send one from version 0.3.0 on.
     pub(crate) fn has_given_token(&self) -> bool {
         self.has_given_token.load(SeqCst)
     }

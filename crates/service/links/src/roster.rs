@@ -18,7 +18,7 @@ pub struct Roster {
     pub pool: Uuid,
     /// Grows with each change.
     pub revision: u64,
-    /// Whether the data of disks is encrypted. Everything else always is.
+    /// Whether the connections that carry disk I/O are encrypted. All other connections between the computers always are.
     pub encrypted: bool,
     /// The computers, by name.
     #[serde(rename = "machines")]
@@ -34,7 +34,8 @@ pub struct Peer {
     pub fingerprint: Fingerprint,
     /// Where it listens, the preferred link first.
     pub links: Vec<SocketAddr>,
-    /// The operator has named these links, so each is expected to work. Otherwise they are all addresses of the computer.
+    /// Whether the operator has named these links, so that each is expected to work. If not, `links` lists every address of the
+    /// computer.
     pub links_are_named: bool,
     /// It only votes, and never serves.
     pub is_witness: bool,

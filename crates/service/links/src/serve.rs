@@ -32,7 +32,8 @@ const PONG_EVERY: Duration = Duration::from_millis(100);
 /// Tells the lender's connections that the daemon is stopping.
 #[derive(Default)]
 pub(crate) struct Ending {
-    /// If set, takes are no longer answered. A server must not complete its takeover with a process that is about to end.
+    /// If set, requests to take a disk are no longer answered. Another server must not complete its takeover with the disks of a
+    /// process that is about to end.
     pub(crate) holds_takes: AtomicBool,
     /// If set, each connection sends a goodbye frame, so that its client stops waiting for this computer.
     pub(crate) says_goodbye: AtomicBool,
@@ -47,11 +48,11 @@ struct Connection {
     /// Whether the client still belongs to the pool.
     is_member: Box<dyn Fn() -> bool + Send>,
     writer: Cell<Writer>,
-    /// Requests whose answers were not sent yet, and their weight.
+    /// The number of requests whose answers were not sent yet, and the sum of their [`Frame::weight`] in bytes.
     open: Cell<(usize, u64)>,
     /// Frames to send.
     outbox: RefCell<Vec<Frame>>,
-    /// The requests whose answers are in the outbox, and their weight.
+    /// The number of requests whose answers are in the outbox, and the sum of their [`Frame::weight`] in bytes.
     answered: Cell<(usize, u64)>,
     /// Woken when the outbox is filled.
     sender: Cell<Option<Waker>>,
@@ -92,7 +93,8 @@ pub(crate) async fn serve(
     }
     connection.ending.connections.fetch_sub(1, SeqCst);
     if connection.disk.is_writer(connection.writer.get()) {
-        // Keep the disk open for a while. The server may reconnect, and could not continue if the disk had been closed meanwhile.
+        // The client was the disk's writer, and may reconnect. Keep the disk open for a while, because a writer gives up a disk
+        // that was closed and opened again meanwhile.
         reactor::sleep(SILENCE).await;
     }
 }
@@ -184,10 +186,11 @@ impl Connection {
         self.open.set((requests + 1, bytes + weight));
         let (this, id) = (Rc::clone(self), request.id);
         match request.kind {
-            // Record the announcement now, before the next request begins. That request is the announced write.
+            // Record the announcement without starting a task, so that it is recorded before the next request begins. That next
+            // request is the announced write.
             Kind::Announce => self.answer(id, weight, self.announce(&request)),
-            // Durable writes get their own, smaller future. A future is as large as the largest operation that it may run, and is
-            // copied when its task starts.
+            // Durable writes bypass `carry_out` for speed. Its future is as large as the largest operation that it may run, and a
+            // future is copied when its task starts.
             Kind::WriteDurably => reactor::begin_detached(async move {
                 this.answer(id, weight, this.write_durably(request).await);
             }),
@@ -256,7 +259,8 @@ impl Connection {
         }
     }
 
-    /// Every request that changes the disk passes here first.
+    /// Checks that this connection may write, and tells the disk's record of recent writes which bytes `request` changes. Every
+    /// request that changes the disk must call this first.
     fn admit(&self, request: &Frame) -> io::Result<Admitted<'_>> {
         let admitted = self.lender.admit(&self.disk, self.writer.get())?;
         Ok(match request.kind {

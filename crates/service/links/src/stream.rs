@@ -166,7 +166,7 @@ impl Stream {
 
     /// Makes the kernel discard unsent data when the stream is dropped.
     pub(crate) fn abandon(&self) {
-        // A failure does no harm, because the other end refuses late frames anyway.
+        // Ignore an error. The unsent frames may then arrive late, but the other end refuses late frames anyway.
         let _ = self.reset_when_dropped();
     }
 }

@@ -235,7 +235,7 @@ fn a_write_that_was_held_in_a_failed_link_does_not_land_on_a_newer_one() {
     a.links.begin_term(1).unwrap();
     disk.take().unwrap();
     b.cables.iter().for_each(Cable::hold_connections);
-    // This write is held in the old connection, and completes over a new one.
+    // The relays hold this write back in the old connection. It completes when it is sent again over a new connection.
     disk.write(1).unwrap();
     disk.write(2).unwrap();
     assert!(
@@ -264,7 +264,7 @@ fn the_second_link_is_used_and_without_any_the_disk_is_disconnected() {
         cut.elapsed()
     );
     assert_eq!(disk.0.in_flight(), 0);
-    // The failed write is still held in the cable. It must not land after the disk was taken again.
+    // The relay still holds the failed write. That write must not land after the disk was taken again.
     b.cables.iter().for_each(Cable::repair);
     let again = a.open("b", &path);
     again.take().unwrap();
@@ -418,7 +418,7 @@ fn only_servers_use_disks_and_a_witness_lends_only_its_file() {
         a.try_open("w", &w.file("1")).err().unwrap().kind,
         FailureKind::Refused
     );
-    // A computer that takes b's place on the network has another key.
+    // Point b's entry in the roster at w's addresses. The connection must fail, because w does not have b's certificate.
     let mut roster = a.links.roster().unwrap();
     (roster.revision, roster.computers[1].links) = (2, w.peer("w").links);
     a.links.adopt(roster).unwrap();

@@ -3,7 +3,8 @@
 /// A version of the link protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Version {
-    /// The computer closes the connection at a frame or a request that it does not know. It may name no version at all.
+    /// The computer closes the connection at a frame or a request that it does not know. This version also applies if the TLS
+    /// handshake names no version.
     One,
     /// The computer answers that it does not support such a frame or request, and keeps the connection.
     Two,

@@ -13,7 +13,7 @@ pub const HEADER_BYTES: usize = 40;
 pub const DATA_MAX_BYTES: usize = 4 << 20;
 /// The most requests of one connection that have no answer yet.
 pub const WINDOW_REQUESTS: usize = 512;
-/// The most bytes that these requests may read and write together.
+/// The most bytes that the unanswered requests of one connection may read and write together.
 pub const WINDOW_BYTES: u64 = 64 << 20;
 
 /// A flag for `b` of a [`Kind::Write`]: the data needs no checksums, so the lender need not remember the write for a takeover.
@@ -44,7 +44,7 @@ kinds! {
     /// Shows that the client is alive. In a tunnel the active server sends it, and the standby's [`Kind::Pong`] repeats `a`.
     Ping = 1,
     /// Makes this connection the disk's only writer, with the ballot of epoch `a` and key `b`. The answer's `a` is the token with
-    /// which further connections can share that right. A lender that does not allow them answers 0.
+    /// which lanes can share that right. A lender that does not support lanes answers 0.
     Take = 2,
     /// Reads `b` bytes at `a`.
     Read = 3,
@@ -55,7 +55,7 @@ kinds! {
     /// Like [`Kind::Write`], but also makes the data durable. Unless the answer's `a` is 1, the client must still flush: either
     /// the lender's own flush has failed, or the lender runs version 0.2.0 and the data is longer than 256 KiB.
     WriteDurably = 6,
-    /// As [`Kind::Write`], for a heartbeat.
+    /// As [`Kind::Write`], but the lender uses [`block::BlockDevice::write_through`]. It is for the heartbeat on the devices.
     WriteThrough = 7,
     /// Flushes the disk.
     Flush = 8,
@@ -74,12 +74,13 @@ kinds! {
     Allocation = 14,
     /// Asks for the disk's condition. The answer's data is JSON.
     Condition = 15,
-    /// [Vouches](block::BlockDevice::vouch) for ranges as of the moment `a`. The data has the start and the end of each range.
-    /// `b` is the memory, in bytes, that checksums may need. The answer's `a` is the present moment. Only a lender that answers a
-    /// take with a token supports this request.
+    /// [Tells the lender](block::BlockDevice::vouch) that the checksums of some ranges were stored as of the
+    /// [moment](block::Moment) `a`. The data has the start and the end of each range. `b` is the memory, in bytes, that the
+    /// lender may use to remember writes. The answer's `a` is the lender's present moment. Only a lender that answers a take with
+    /// a token supports this request.
     Vouch = 16,
     /// [Announces](block::Announced) a write to the bytes of a volume from `a` to `b`. The data has the other fields of the
-    /// announcement. The answer's `a` is the name of the lender's list of announced writes.
+    /// announcement. The answer's `a` is the [number that identifies](block::ListName) the lender's list of announced writes.
     Announce = 17,
     /// Reads `b` bytes at `a`. The answer's data has the [digest](block::digests) of each block.
     Digests = 18,
@@ -140,7 +141,8 @@ impl Frame {
         }
     }
 
-    /// The header. The data has a checksum only if it is `unencrypted`, because TLS has its own.
+    /// Encodes the frame's header. It includes a checksum of the data only if the connection is `unencrypted`, because TLS has
+    /// its own.
     pub fn header(&self, unencrypted: bool) -> [u8; HEADER_BYTES] {
         let mut bytes = [0; HEADER_BYTES];
         let (fields, checksum) = bytes.split_at_mut(HEADER_BYTES - 4);
@@ -280,7 +282,7 @@ fn invalid(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
-/// The classes of errors, by number.
+/// The error kinds that a [`Kind::Failed`] frame can carry. The frame's `a` is the index in this list.
 const CLASSES: [io::ErrorKind; 5] = [
     io::ErrorKind::Other,
     io::ErrorKind::UnexpectedEof,

@@ -24,7 +24,7 @@ const LEFT_TLS: u8 = b'\n';
 pub(super) struct Callers {
     /// When each server last connected to the witness directly.
     pub(super) reached: Mutex<BTreeMap<Fingerprint, Instant>>,
-    /// Counts the threads for each server: each thread that keeps a connection ready holds a clone of the `Arc`.
+    /// For each server, counts the threads that keep a connection to it ready. Each such thread holds a clone of the `Arc`.
     offering: Mutex<BTreeMap<Fingerprint, Arc<()>>>,
 }
 

@@ -32,8 +32,8 @@ pub(super) struct DiskRoute {
 }
 
 impl DiskRoute {
-    /// Connects to the lender and opens the disk. The link `silent` is used only if no other link answers. The outer error is a
-    /// network error, and the inner error is the lender's refusal.
+    /// Connects to the lender and opens the disk. `silent` is a link that has stopped answering; it is used only if no other link
+    /// answers. The outer error is a network error, and the inner error is the lender's refusal.
     pub(super) fn open(
         &self,
         reopen: Option<Ballot>,
@@ -44,7 +44,7 @@ impl DiskRoute {
             .peer(&self.address.computer)
             .and_then(|peer| Ok((peer, self.links.started()?)));
         let (peer, started) = known.map_err(|failure| io::Error::other(failure.to_string()))?;
-        // A command such as `device add` opens a disk only once, so it allows for a slow link.
+        // `reopen` is set for a command such as `device add`. Such a command tries only once, so it gets the longer timeout.
         let timeout = reopen.map_or(CONNECT_DISK, |_| CONNECT);
         let dial = |links: &[SocketAddr]| {
             Channel::dial(
@@ -81,7 +81,8 @@ impl DiskRoute {
             Ok(facts) => facts,
             Err(failure) => return Ok(Err(failure.about(&self.address.computer))),
         };
-        // Both ends must agree: a computer with an old roster cannot turn encryption off.
+        // Refuse an unencrypted connection unless the local roster allows it too. So a lender with an old roster cannot turn
+        // encryption off.
         let is_required = self.links.roster().is_none_or(|roster| roster.encrypted);
         let is_aligned = facts.alignment_bytes.is_power_of_two()
             && facts.alignment_bytes <= block::IO_ALIGNMENT_BYTES;
@@ -138,7 +139,8 @@ impl Route for DiskRoute {
     }
 
     fn saw_epoch(&self, epoch: u64) {
-        // Limit the step, so that a computer that reports a huge epoch cannot use up all epochs.
+        // Accept at most `EPOCH_STEP_MAX` above this computer's own epoch. Otherwise a computer that reports a huge epoch could
+        // leave no higher one for later takeovers.
         let own = self
             .links
             .started

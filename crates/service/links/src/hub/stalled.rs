@@ -1,8 +1,8 @@
 //! The order in which the links of another computer are tried.
 //!
 //! A link that drops large packets still completes the handshake, so it would be chosen every time. Links that have stalled are
-//! therefore tried last. If a disk connection uses the link, that connection notices the stall first. Otherwise the stall shows
-//! when a standby's request times out.
+//! therefore tried last. A stall is noticed by a disk connection that uses the link, or else when a standby's request on the link
+//! times out.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,7 +11,8 @@ use parking_lot::Mutex;
 
 use crate::identity::Fingerprint;
 
-/// How many links of one computer are remembered. Each connection that a witness offers has a new address.
+/// How many stalled links of one computer are remembered. A limit is needed, because each connection that a witness offers comes
+/// from a new port, and so counts as another link.
 const REMEMBERED: usize = 32;
 
 /// For each computer, the links that have stalled. The latest is last.

@@ -74,7 +74,8 @@ impl Links {
 
     /// The use and the quality of one link of `peer`.
     pub fn link_use(&self, peer: &Peer, link: &SocketAddr) -> LinkUse {
-        // A connection that a witness has opened comes from another port than its link, so it is matched by IP address.
+        // A connection that a witness has opened does not come from the port at which the witness listens. So such a connection
+        // is matched to `link` by its IP address alone.
         let is_it =
             |it: &SocketAddr| it == link || it.ip() == link.ip() && !peer.links.contains(it);
         LinkUse {

@@ -1,7 +1,8 @@
 //! Lanes: additional connections to a remote disk that this server has taken, one for each reactor that sends it many requests.
 //!
-//! A request on a lane stays on its thread. A lane writes with the token of the main connection's take, so the next take or fence
-//! blocks all lanes at once. A lane never reconnects or resends a request. The [session](super::session) does that.
+//! A request on a lane is handled entirely on its reactor's thread. A lane writes with the token that the main connection got
+//! when it took the disk. The next take or fence cancels that token, and so blocks all lanes at once. A lane never reconnects or
+//! resends a request. The [session](super::session) does that.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -59,7 +60,8 @@ impl Slot {
             .is_some_and(|(lane, _)| lane.has_failed.load(SeqCst))
     }
 
-    /// Closes a lane that is hardly used, if all its requests were answered. Returns whether a lane should be opened.
+    /// Checks how busy the reactor was since the last call. Closes its lane if the reactor has not been busy for [`CLOSE_AFTER`]
+    /// and all requests were answered. Returns whether the reactor is busy and has no lane, so that one should be opened.
     pub(super) fn review(&mut self) -> bool {
         let is_busy = std::mem::take(&mut self.requests) >= BUSY_REQUESTS;
         self.quiet = if is_busy {
@@ -86,7 +88,8 @@ impl Slot {
         self.lane = Some((lane, task));
     }
 
-    /// Closes the lane, and returns its unanswered requests. These may still reach the disk until the disk is taken again.
+    /// Closes the lane, and returns its unanswered requests. The lender may still carry out those that were already sent. Only a
+    /// new [`Kind::Take`] request rules that out, because it cancels the lane's right to write.
     pub(super) fn close(&mut self) -> Vec<Request> {
         let Some((lane, task)) = self.lane.take() else {
             return Vec::new();

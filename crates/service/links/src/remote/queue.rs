@@ -18,7 +18,8 @@ const PING_EVERY: Duration = Duration::from_millis(200);
 
 pub(super) struct Request {
     pub(super) frame: Frame,
-    /// Where the answer goes. `None` for the take that the session sends by itself to block its earlier connections.
+    /// Where the answer goes. `None` if no caller waits: the session has added this request, to take the disk again and so block
+    /// the writes of its earlier connections.
     pub(super) asked: Option<Asked<io::Result<Frame>>>,
 }
 
@@ -33,10 +34,11 @@ impl Request {
 #[derive(Default)]
 pub(super) struct Queue {
     waiting: VecDeque<Request>,
-    /// Requests that were sent and have no answer yet, in the order of their numbers. `sent_bytes` is the sum of their weights.
+    /// Requests that were sent and have no answer yet, in the order of their numbers. `sent_bytes` is the sum of their
+    /// [`Frame::weight`].
     sent: VecDeque<Request>,
     sent_bytes: u64,
-    /// A take has no answer yet. No other request is sent until the answer arrives.
+    /// Set while a request to take the disk has no answer. No other request is sent meanwhile.
     is_taking: bool,
     is_ping_due: bool,
     sender: Option<Waker>,
@@ -93,7 +95,8 @@ impl Queue {
         Ok(Some(request))
     }
 
-    /// Fills `frames` with as many requests as the window allows. It stops after a take.
+    /// Moves waiting requests to `frames`, within the limits [`WINDOW_REQUESTS`] and [`WINDOW_BYTES`]. It stops after a request
+    /// to take the disk.
     fn poll_frames(&mut self, frames: &mut Vec<Frame>, context: &Context<'_>) -> Poll<()> {
         if std::mem::take(&mut self.is_ping_due) {
             frames.push(Frame::new(Kind::Ping, 0, 0));

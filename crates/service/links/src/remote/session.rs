@@ -5,10 +5,11 @@
 //! | [`REDIAL_AFTER`], or the connection breaks | all its links are tried; unanswered requests are sent again on the new one |
 //! | [`SILENCE`] | the disk is disconnected for good |
 //!
-//! A disk that was taken is also disconnected if the lender has opened it again: writes that were not flushed may be lost.
+//! A disk that this server has taken is also disconnected if the lender has reopened it, because unflushed writes may be lost
+//! then.
 //!
 //! The task also opens and closes the [lanes](super::lane). Invariants:
-//! - All lanes are closed before a take is sent. So no caller sees a write refused because of its own server's take.
+//! - All lanes are closed before a take is sent. A take cancels the lanes' right to write, so their writes would be refused.
 //! - A request of a closed lane is sent again only after a take has succeeded. By then the first attempt has either reached the
 //!   disk, or never will.
 
@@ -31,8 +32,8 @@ use crate::fence::Ballot;
 use crate::stream::{Handshaken, Stream};
 use crate::wire::{Frame, Kind, Ticket};
 
-/// The disk is disconnected after this many connections in a row on which no request was answered. A link with a wrong MTU passes
-/// the handshake, but no data.
+/// The disk is disconnected after this many connections in a row on which no request was answered. Without this limit, the
+/// session would reconnect for ever over a link with a wrong MTU, which passes the handshake but no data.
 const FRUITLESS_MAX: u32 = 3;
 /// After a lane has failed or was refused, none is opened for this long.
 const LANE_PAUSE: Duration = Duration::from_secs(10);
@@ -47,9 +48,9 @@ pub(crate) struct Session {
     opening: Cell<Uuid>,
     /// The ticket with which new lanes are opened. `None` during a take, and if the lender is too old for lanes.
     ticket: Cell<Option<Ticket>>,
-    /// What is left of [`LANE_PAUSE`].
+    /// How long it is until lanes may be opened again. A failure of a lane sets it to [`LANE_PAUSE`].
     lane_pause: Cell<Duration>,
-    /// Whether unanswered requests of closed lanes are queued behind a take.
+    /// Whether unanswered requests of closed lanes wait in the main queue, to be sent again once the disk was taken again.
     has_recalled: Cell<bool>,
     silence: Cell<Duration>,
     is_broken: Cell<bool>,
@@ -148,8 +149,8 @@ impl Session {
         unanswered
     }
 
-    /// Puts `unanswered` and the requests of all lanes back at the front of the main queue. With a `ballot`, a take is queued
-    /// before them, which blocks the writes of the old connections.
+    /// Closes all lanes, and puts `unanswered` and the lanes' requests at the front of the main queue. With a `ballot`, a request
+    /// to take the disk again is queued before them. That request blocks the writes that are still in the old connections.
     fn repeat(&self, ballot: Option<Ballot>, unanswered: Vec<Request>) {
         let retake = ballot.map(|ballot| Request {
             frame: Frame::new(Kind::Take, ballot.epoch, ballot.key),
@@ -162,8 +163,9 @@ impl Session {
         self.remote.main.lock().push_first(again);
     }
 
-    /// Queues the unanswered requests again for a new connection, behind the take that the connection needs in order to write.
-    /// Returns whether the old connection has left requests unanswered.
+    /// Prepares the main queue for a new connection: queues the unanswered requests again. If this server holds the disk, a
+    /// request to take it again goes first, because only that lets the new connection write. Returns whether the old connection
+    /// has left requests unanswered.
     fn start_over(&self) -> bool {
         let unanswered = self.remote.main.lock().take_sent();
         let has_some = !unanswered.is_empty();
@@ -213,8 +215,11 @@ impl Session {
         Ok(end)
     }
 
-    /// Handles the answer to a take. A failed take makes the disk unusable if the session sent it by itself, or if requests of
-    /// closed lanes are waiting behind it.
+    /// Handles the lender's answer to a request to take the disk. Returns why the disk is now unusable, if it is.
+    ///
+    /// Usually only the caller learns of a failure. But a failure makes the disk unusable in two cases: the session sent the
+    /// request to recover from a lost connection, or requests of closed lanes wait to be sent again. In both cases, writes on the
+    /// old connections could still land.
     fn take_ended(&self, take: &Request, result: &io::Result<Frame>) -> Option<End> {
         let is_needed = self.has_recalled.take() || take.asked.is_none();
         match result {
@@ -324,14 +329,16 @@ impl Session {
     /// Returns a new connection once the current one, on `link`, is broken or silent, or was asked to move to another link.
     async fn redial(&self, link: SocketAddr) -> Result<Handshaken, End> {
         loop {
-            // Retry sooner after a break: the lender may be restarting after a switchover, and guests are waiting for it.
+            // Check more often if the connection is broken: the lender may be restarting after a switchover, and guests are
+            // waiting for it.
             reactor::sleep(if self.is_broken.get() { TICK / 5 } else { TICK }).await;
             let is_moving = self.remote.wants_other_link.swap(false, SeqCst);
             if !self.is_in_doubt() && !is_moving {
                 continue;
             }
             let route = Arc::clone(&self.route);
-            // A connection also breaks when the lender restarts, which says nothing about the link.
+            // Avoid the link only if it is silent. A broken connection does not count against it, because a connection also
+            // breaks when the lender restarts.
             let silent = (!self.is_broken.get()).then_some(link);
             let is_held = || self.held().is_some();
             match on_own_thread(move || route.dial(silent)).await {
@@ -346,7 +353,7 @@ impl Session {
                     self.opening.set(facts.opening);
                     return Ok(socket);
                 }
-                // Nothing listens at the links any more, so the process that had the disk open has ended.
+                // The connection was refused at every link, so the lender's process, which had the disk open, has ended.
                 Err(error)
                     if error.kind() == io::ErrorKind::ConnectionRefused
                         && self.is_broken.get()
@@ -360,7 +367,7 @@ impl Session {
     }
 }
 
-/// Dials on a thread of its own, because the reactor's few threads may all be waiting for disks.
+/// Runs `dial` on a new thread. The reactor's few threads for blocking work may all be waiting for disks.
 async fn on_own_thread<T: Send + 'static>(
     dial: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// How much of the clients' data is remembered.
+/// How many bytes of the clients' data are kept for [`Cable::has_carried`].
 const REMEMBERED_BYTES: usize = 64 << 10;
 
 #[derive(Default)]
@@ -31,7 +31,8 @@ pub(super) struct Cable {
     state: Arc<Mutex<State>>,
 }
 
-/// Closes the sockets early, because all tests together may have only 1,024 open files.
+/// Closes the relay's sockets now instead of at the end of the process, because all tests together may have only 1,024 open
+/// files.
 impl Drop for Cable {
     fn drop(&mut self) {
         self.state.lock().connections.clear();
@@ -112,7 +113,7 @@ impl Cable {
         (0..connections.len()).filter(is_busy).collect()
     }
 
-    /// Holds all present connections, and no new connection works until [`Cable::repair`].
+    /// Holds back the data of all present connections. No new connection works until [`Cable::repair`].
     pub(super) fn cut(&self) {
         self.state.lock().is_cut = true;
         self.hold_connections();
@@ -172,7 +173,7 @@ fn pass_on(mut client: &TcpStream, connection: &Mutex<Connection>, state: &Mutex
             Connection { server, .. } => drop((&**server).write_all(&buf[..length])),
         }
     }
-    // The server does not learn that the client of a held connection has gone.
+    // The client has gone. Close the server's side too, unless the connection's data is held back for later delivery.
     let connection = connection.lock();
     if connection.held.is_none() {
         let _ = connection.server.shutdown(Shutdown::Both);

@@ -1,4 +1,4 @@
-//! A disk with a connection for each reactor.
+//! Tests of lanes: a remote disk that has one connection for each reactor.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -14,7 +14,8 @@ struct Spread {
     disk: Disk,
     path: PathBuf,
     computers: [Computer; 3],
-    /// The numbers of the connections in the cable. The first is the main one.
+    /// The numbers by which the relay ([`Cable`]) knows the disk's connections. The first is the main connection, and the others
+    /// are lanes.
     connections: Vec<usize>,
 }
 
@@ -81,7 +82,8 @@ impl Spread {
             .for_each(|it| self.cable().hold(*it));
     }
 
-    /// Delivers what was held back, and returns the first byte of each reactor's block once the lender has handled all of it.
+    /// Makes the relay deliver the writes that it has held back, and waits until the lender has handled them. Returns the first
+    /// byte of each reactor's block on the disk.
     fn blocks_in_the_end(&self) -> [u8; REACTORS] {
         self.disk.0.close();
         self.cable().release();
@@ -90,7 +92,8 @@ impl Spread {
         while b.links.ending.connections.load(SeqCst) > 0 {
             std::thread::sleep(Duration::from_millis(2));
         }
-        // A take waits for the writes that were admitted.
+        // Let b take the disk. That waits until all writes that the lender has admitted have ended, so the file no longer
+        // changes.
         b.links.begin_term(2).unwrap();
         b.open("b", &self.path).take().unwrap();
         let mut bytes = [0; REACTORS * BLOCK];

@@ -1,4 +1,4 @@
-//! How often an operation waits for the lender.
+//! Tests how many round trips to the lender each operation needs.
 
 use block::Written;
 use futures_lite::future::poll_once;

@@ -61,7 +61,8 @@ fn each_change_by_either_server_ends_what_was_vouched_for_its_bytes() {
     );
     b.links.begin_term(2).unwrap();
     local.take().unwrap();
-    // The lender does not remember local writes, because the active server has their checksums in its own table.
+    // The lender remembers no checksums for writes of its own computer's server. That server is active, and has the checksums
+    // itself.
     for first in [0, 8] {
         assert_eq!(
             change(&local, first),

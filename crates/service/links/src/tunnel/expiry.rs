@@ -1,7 +1,7 @@
 //! Computes until when the active server accepts the bytes of a tunnel. This module reads no clock.
 //!
-//! The time counts from the moment when a ping was *sent*. A standby that was frozen can therefore not extend it with a late
-//! answer.
+//! A tunnel expires [`EXPIRY`] after the last answered ping was *sent*, not after the answer arrived. So a standby that was
+//! frozen cannot keep the tunnel alive with a late answer.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -53,8 +53,8 @@ impl Expiry {
         self.last_number
     }
 
-    /// Handles the answer to ping `number`, and returns the latest challenge that it meets. `None` if the tunnel has expired, or
-    /// if that is not the oldest unanswered ping.
+    /// Handles the answer to ping `number`. Returns the number of the latest [challenge](super::Challenges) that was made before
+    /// that ping was sent. `None` if the tunnel has expired, or if `number` is not the oldest unanswered ping.
     pub(super) fn pong(&mut self, now: Duration, number: u64) -> Option<u64> {
         let is_due = now < self.deadline && self.unanswered.front()?.number == number;
         let ping = is_due.then(|| self.unanswered.pop_front())??;

@@ -1,8 +1,8 @@
 //! Carries the connection of a guest from a standby to the active server, inside TLS. `docs/decisions/0026-paths.md` has the
 //! rules.
 //!
-//! Each end sends only as many bytes as the other has room for. So both always read their socket, and a ping never waits for a
-//! guest or for a disk. The active server takes no byte from a tunnel that has [expired](EXPIRY).
+//! Each end sends only as many bytes as the other has room for. So both ends can always read their socket, and a ping never waits
+//! behind data for a slow guest or disk. The active server accepts no byte from a tunnel that has [expired](EXPIRY).
 
 mod challenges;
 mod expiry;
@@ -125,7 +125,8 @@ impl Tunnel {
     /// Starts the standby's end of a tunnel.
     pub fn of_standby(opened: Opened) -> io::Result<Self> {
         let stream = opened.0.into_stream()?;
-        // If this process dies, the kernel must not send the guest's writes again later.
+        // If this process dies, the kernel must discard unsent data. Otherwise the guest's old writes could reach the active
+        // server later.
         stream.reset_when_dropped()?;
         let tunnel = Self::start(stream, TunnelRole::Standby(reactor::now()));
         tunnel.0.queue(
@@ -173,7 +174,8 @@ impl Tunnel {
             .await
     }
 
-    /// Like [`Tunnel::receive`], but into the spare capacity of `buf`. It takes all that has arrived and fits.
+    /// Like [`Tunnel::receive`], but appends to `buf` as much of the arrived data as fits into its spare capacity and
+    /// `limit_bytes`.
     pub async fn receive_into(&self, buf: &mut BytesMut, limit_bytes: usize) -> io::Result<usize> {
         let (before, most) = (buf.len(), limit_bytes.min(buf.capacity() - buf.len()));
         let mut next = Some(self.receive(most).await?);
@@ -349,8 +351,8 @@ impl Shared {
             }
             (Kind::Ping, TunnelRole::Standby(pinged)) => {
                 *pinged = now;
-                // After the guest has closed its connection, it may repeat its commands on another path. So the standby stops
-                // answering pings, which would keep the tunnel alive.
+                // Do not answer once the guest has closed its connection. The guest may repeat its commands on another path, so
+                // the tunnel with the old commands must expire. Answers would keep it alive.
                 if state.closed.is_none() {
                     self.queue(state, Frame::new(Kind::Pong, frame.a, 0));
                 }

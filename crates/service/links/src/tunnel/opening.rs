@@ -1,4 +1,4 @@
-//! How a tunnel begins. The standby sends one line, and the active server answers whether it takes the guest.
+//! How a tunnel begins. The standby sends one line, and the active server answers whether it accepts the guest's connection.
 
 use std::io;
 
@@ -31,8 +31,8 @@ impl Opened {
             .map_err(|error| unreachable(server, &error))
     }
 
-    /// Accepts a tunnel on the active server. That server sends no frame before the standby has sent one, so no frame arrives
-    /// together with this answer.
+    /// Accepts a tunnel on the active server. The active server sends no frame before the standby has sent one. So the standby
+    /// never reads a frame together with this answer, which would lose the frame in the line buffer.
     pub fn accept(mut channel: Channel) -> io::Result<Self> {
         channel.send(&Ok::<(), Failure>(()))?;
         Handshaken::new(channel, true).map(Self)
