@@ -29,7 +29,7 @@ struct Candidate<'a> {
     is_of_pool: bool,
 }
 
-/// The one of `hosts` that is most likely in the network of `near`.
+/// The address in `hosts` that is most likely in the same network as `near`: the one with the longest common prefix.
 fn nearest(hosts: &[IpAddr], near: IpAddr) -> Option<IpAddr> {
     let distance = |host: &IpAddr| match (host, near) {
         (IpAddr::V4(host), IpAddr::V4(near)) => Some(u128::from(host.to_bits() ^ near.to_bits())),
@@ -55,8 +55,8 @@ fn listed(all: &[Candidate<'_>], arrival: Arrival<'_>) -> Vec<(String, u16)> {
             };
             address.set_ip(host.filter(|host| host.is_ipv4() == address.is_ipv4())?);
         } else if address.ip().is_loopback() && !is_entered && !portal.is_of_pool {
-            // Another server's loopback address is reported only if the initiator itself uses loopback, and the server that it
-            // connected to has no portal at the same address.
+            // This portal is at a loopback address of another server than the one that the initiator connected to. Report it only
+            // if the initiator itself uses loopback, and its server has no portal at the same address.
             let is_here_too = all
                 .iter()
                 .any(|other| other.server == arrival.via && other.address == address);

@@ -21,13 +21,13 @@ pub struct ForwardedPortal {
     pub address: SocketAddr,
     /// Its target port, or its NVMe port identifier. No other portal of the pool has it.
     pub number: u16,
-    /// What discovery reports in place of the address.
+    /// The address that discovery reports instead of `address`, if `--advertise` sets one.
     pub advertised: Option<String>,
-    /// The addresses of the standby, for a portal that listens on all of them.
+    /// The IP addresses of the standby. Discovery reports one of them if the portal listens on all addresses.
     pub hosts: Vec<IpAddr>,
 }
 
-/// The paths through other servers.
+/// The portals of the standbys, through which guests reach this server too.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Forwarding {
     /// The portals of the standbys, whether those are running or not.
@@ -62,12 +62,13 @@ impl Forwarding {
 }
 
 impl<D: BlockDevice> Service<D> {
-    /// The paths through other servers.
+    /// The portals of the standbys, through which guests reach this server too.
     pub fn forwarding(&self) -> Arc<Forwarding> {
         Arc::clone(&self.forwarding.lock())
     }
 
-    /// Serves these portals from now on. The sessions of those that are gone, or that have another number, are ended.
+    /// Replaces the list of the standbys' portals. Ends the sessions at each portal that is no longer listed, or whose target
+    /// port or NVMe port identifier has changed.
     pub fn set_forwarding(&self, now: Forwarding) {
         let now = Arc::new(now);
         let before = std::mem::replace(&mut *self.forwarding.lock(), Arc::clone(&now));

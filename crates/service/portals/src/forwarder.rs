@@ -24,14 +24,15 @@ use crate::{ACCEPT_PAUSE, open_files};
 /// How long an initiator may take to send its first bytes.
 const FIRST_BYTES: Duration = Duration::from_secs(15);
 
-/// Tunnels that fail for this long are reported. A restart of the active server is shorter.
+/// Failures to open tunnels are reported once they have lasted this long. A restart of the active server takes less time.
 const FAILING: Duration = Duration::from_secs(5);
 
 /// Tunnel failures are forgotten when no guest has tried to connect for this long.
 const FORGOTTEN: Duration = Duration::from_secs(30);
 
-/// How long new connections are held back, at most, after the active server has announced that it is stopping. Its serving mark
-/// shows the stop only after it has closed the pool. Linux logs in again at once, and would wait 2 s if that login failed.
+/// How long new connections are held back, at most, after the active server has announced through a tunnel that it is stopping.
+/// The serving mark would show the stop too late: only after that server has closed the pool. Linux logs in again at once, and
+/// would wait 2 s if that login failed.
 const STOPPING: Duration = Duration::from_secs(10);
 
 /// The size of the buffer for one read from a guest's socket.
@@ -51,7 +52,8 @@ pub enum Course {
     Refuse,
 }
 
-/// The listening sockets that a standby hands on when it takes over, by protocol and configured address.
+/// The listening sockets of a standby, by protocol and configured address. When the standby takes over, its own portals reuse
+/// them.
 pub type Listeners = BTreeMap<(Protocol, SocketAddr), std::net::TcpListener>;
 
 struct Shared {
@@ -281,7 +283,8 @@ impl Shared {
             displaced,
         )
         .await;
-        // Do not forward another server's query for the active server. Otherwise this standby could end up forwarding to itself.
+        // The first bytes may be another server's request, which is meant for the active server. Do not forward it, or this
+        // standby could end up forwarding to itself.
         if received? == 0 || is_server(&first) {
             return Ok(());
         }
@@ -308,14 +311,16 @@ impl Shared {
         let tunnel = Tunnel::of_standby(opened.map_err(io::Error::other)?)?;
         let passed = future::or(to_active(&guest, &tunnel, first), to_guest(&tunnel, &guest)).await;
         if passed.is_err() {
-            // Reset the tunnel before the guest sees its connection close, because the guest then repeats its commands.
+            // Reset the tunnel before the guest's connection is closed. After the close, the guest repeats its commands, and the
+            // old ones must no longer be on their way to the active server.
             tunnel.reset();
         }
         if tunnel.has_announced_stop() {
             *self.held_until.lock() = Some(Instant::now() + STOPPING);
             self.changed.notify(usize::MAX);
-            // The guest reconnects at once, so the pending accepts must be cancelled before its connection is closed. The short
-            // sleep ends in the control reactor's next turn. By then the kernel has received the cancellations.
+            // The guest reconnects as soon as its connection is closed, and that new connection must be held back. So first wait
+            // until the control reactor has cancelled its pending accepts. The short sleep ends in that reactor's next turn, and
+            // by then the kernel has received the cancellations.
             let next_turn = || reactor::sleep(Duration::from_millis(1));
             let _ = self.control.spawn(next_turn).await;
         }

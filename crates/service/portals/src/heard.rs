@@ -22,7 +22,8 @@ fn is_silent(entry: &Entry, ping_interval: Option<Duration>) -> bool {
 }
 
 impl<D: BlockDevice> Service<D> {
-    /// Whether an initiator may still be connected directly.
+    /// Whether any initiator has a normal session at one of this server's own portals, and is not overdue with its answer to a
+    /// ping.
     pub fn hears_an_initiator(&self) -> bool {
         let ping_interval = self.config.lock().ping_interval;
         self.registry.any(|entry| {

@@ -1,15 +1,17 @@
 //! Which target port a session is registered under.
 //!
-//! Each server's portals have their own target port numbers. But a guest may have registered while all servers had the same
-//! numbers. A guest may also have a single session, to an address that other software moves at a failover. Such a session
-//! inherits the target port, and so the nexus, of the portal that has the same position on another server.
+//! Each server's portals have their own target port numbers, so a guest that logs in at another server usually has another nexus.
+//! That would cost it its registration in two cases: the guest registered while all servers still had the same numbers, or it has
+//! a single session, to an address that other software moves at a failover. Such a session therefore *inherits* the target port,
+//! and so the nexus, of the portal that has the same position on another server.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use api::defaults::TARGET_PORTS_PER_SERVER;
 
-/// Whether two target ports are the same, or have the same position on two servers.
+/// Whether two target ports are the same, or have the same position on two servers. Each server has a range of
+/// [`TARGET_PORTS_PER_SERVER`] numbers, and the position is the offset within that range.
 pub(crate) fn correspond(one: u16, other: u16) -> bool {
     one % TARGET_PORTS_PER_SERVER == other % TARGET_PORTS_PER_SERVER
 }
@@ -17,7 +19,8 @@ pub(crate) fn correspond(one: u16, other: u16) -> bool {
 /// Returns the target port of the session that a new login replaces, if any. The login came to the address `local`, at the portal
 /// with the target port `own`. `sessions` has the target port and local address of each session of the same initiator port.
 pub(crate) fn replaced(own: u16, local: SocketAddr, sessions: &[(u16, SocketAddr)]) -> Option<u16> {
-    // A session stays listed for a moment after another path has taken its nexus back.
+    // Skip a target port that a session at another address also has. That session has taken the nexus over, and the old session
+    // stays listed only for a moment.
     let has_moved = |port: u16| {
         sessions
             .iter()

@@ -63,11 +63,13 @@ impl Incoming {
 }
 
 impl LeasedStream {
-    /// Sends what `take` puts into the list, until it puts nothing there. Each send waits until the lease is in force, and is
-    /// followed by `on_sent`. Returns at once if another task is flushing, because that task sends this output too.
+    /// Calls `take` to fill a list with output, and sends that list; repeats this until `take` adds nothing. Each send waits
+    /// until the lease is in force, and is followed by `on_sent`. Returns at once if another task is flushing, because that task
+    /// sends this output too.
     ///
     /// **After a flush has failed or was cancelled, each later one returns `Ok` and sends nothing.** The connection must be
-    /// closed. The rest of a response is lost then, and the initiator would accept later bytes as the data of its read.
+    /// closed. The reason is that the rest of a response may be lost, and the initiator would accept any later bytes as the data
+    /// of its read.
     pub(crate) async fn flush(
         &self,
         take: impl Fn(&mut Vec<Bytes>),

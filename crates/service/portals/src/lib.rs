@@ -1,13 +1,13 @@
-//! The portals: the daemon's connections between the protocols ([`iscsi`], [`nvme`]), the target ([`logical_unit`]) and the
-//! reactors ([`::reactor`]).
+//! The portals serve the connections of guests. They join the protocols ([`iscsi`], [`nvme`]) to the target ([`logical_unit`]),
+//! and run on the reactors ([`::reactor`]).
 //!
 //! A connection runs on one reactor. Its commands run to completion even if the connection closes; only then is the nexus
 //! detached. Both protocols share the list of sessions, the limit on connections that have not logged in, and the lease.
 //!
 //! A standby runs only the [`forwarder`]. Its guests reach the active server through tunnels, and are served like all others.
 //!
-//! The active server treats a tunnel like a socket, but lets it expire. `registry/turns.rs` and `paths.rs` order a guest's
-//! writes when it changes its path (decision 26).
+//! The active server treats a tunnel like a socket, but ends it if the standby stops answering pings. When a guest changes its
+//! path, `registry/turns.rs` and `paths.rs` keep its old writes from landing after newer ones (decision 26).
 //!
 //! Every response goes through `leased.rs`, which checks the server's lease.
 
@@ -163,7 +163,7 @@ pub struct Service<D: BlockDevice> {
     portals: Mutex<BTreeMap<u16, (PortalInfo, Arc<Config>)>>,
     /// The relative target ports of the portals that are pool addresses.
     of_pool: Mutex<BTreeSet<u16>>,
-    /// The addresses of the command line, in its order.
+    /// The addresses of the iSCSI portals that were given on the command line, in that order.
     given: Vec<SocketAddr>,
     advertised: Vec<Advertised>,
     /// The settings that all portals have in common.
@@ -370,7 +370,8 @@ impl<D: BlockDevice> Service<D> {
         is_open: impl Fn() -> bool,
     ) -> Option<(Accepted, Place)> {
         loop {
-            // The wait is limited, because a displaced connection may be busy with another server's request.
+            // Wait until the connections that were told to make room have closed. The wait is limited, because such a connection
+            // may be busy with another server's request.
             let _ = reactor::timeout(ACCEPT_PAUSE, self.pending_logins.within_share()).await;
             let stopped = self.stop.listen();
             if self.is_stopping() || !is_open() {
@@ -432,7 +433,8 @@ impl<D: BlockDevice> Service<D> {
         Some(self.for_peer(config, &self.no_chap_from, self.tenants(), peer.ip()))
     }
 
-    /// Adds to a portal's settings what depends on the initiator's address.
+    /// Adapts a portal's settings to the initiator's address: whether CHAP is optional, and which tenants may admit the
+    /// initiator.
     fn for_peer(
         &self,
         mut config: Arc<Config>,
@@ -476,8 +478,8 @@ impl<D: BlockDevice> Service<D> {
     /// Returns why a session of `tenant` is no longer allowed, if the tenant was suspended or deleted. `judged` has the tenants
     /// against which the login was checked.
     ///
-    /// [`Service::set_tenants`] stores the new tenants before it lists the sessions. So either it sees a new session, or that
-    /// session's login sees the change here.
+    /// [`Service::set_tenants`] stores the new tenants before it lists the sessions. So either `set_tenants` sees a new session
+    /// and ends it, or that session's login sees the new tenants in this function.
     fn shut_out(
         &self,
         judged: &tenants::Tenants,
@@ -509,7 +511,7 @@ impl<D: BlockDevice> Service<D> {
         self.registry.connections_of(tenant)
     }
 
-    /// Records a refused login, for the tenant too if it asked for a tenant's target.
+    /// Records a refused login. If the login asked for the target of an existing tenant, the record names that tenant.
     fn record_refusal(&self, refused: &RefusedLogin<'_>) {
         let providers = [&self.target.config().name.to_lowercase(), self.nqn()];
         let named = refused.target.and_then(|target| {
@@ -523,7 +525,7 @@ impl<D: BlockDevice> Service<D> {
         self.observer.login_refused(&refused);
     }
 
-    /// The initiators whose logins keep failing, and that have no session from that address.
+    /// The initiators whose logins keep failing. One that has a session from the same IP address is left out.
     pub fn failing_logins(&self) -> Vec<FailingLogin> {
         let mut failing = self.refusals.failing(Instant::now());
         failing.retain(|it| !self.registry.any(|entry| it.is_of(&entry.info)));

@@ -2,10 +2,12 @@
 //!
 //! A guest may fill its queue with unsolicited write data, and both protocols fix the allowed amount at login. Afterwards the
 //! target could hold the data back only by blocking the queue or the socket, which would hold back a PREEMPT too. So the budget
-//! is divided at login. A session reserves room for full buffers while the budget lasts, and otherwise gets *small buffers*.
+//! is divided at login. While the budget lasts, a session reserves memory for the full amount, and has *full buffers*. Otherwise
+//! it gets *small buffers*.
 //!
-//! A session with small buffers has the same queue depth. It may send little unsolicited data, and fewer of its transfers run at
-//! once. No session ever waits for another, so a stalled guest blocks no other guest. Commands do not access the budget.
+//! A session with small buffers has the same queue depth. It may send only little unsolicited data, and fewer of its large reads
+//! and writes run at once. No session ever waits for another, so a stalled guest blocks no other guest. Only logins use this
+//! budget; individual commands do not.
 
 use std::fs;
 use std::path::Path;
@@ -18,9 +20,10 @@ use rustix::process::{Resource, getrlimit};
 pub(crate) const ISCSI_SESSION_BYTES: u64 = 64 << 20;
 /// The memory that an NVMe controller with full buffers reserves for each I/O queue.
 pub(crate) const NVME_QUEUE_BYTES: u64 = 32 << 20;
-/// With small buffers: the most data that a command may transfer without counting against [`SMALL_TRANSFERS_BYTES`].
+/// For a session with small buffers: the most data that a command may read or write without counting against
+/// [`SMALL_TRANSFERS_BYTES`].
 pub(crate) const SMALL_COMMAND_BYTES: usize = 8 << 10;
-/// With small buffers: the limit for all larger transfers of one connection together.
+/// For a session with small buffers: the limit for the data of all its commands that exceed [`SMALL_COMMAND_BYTES`], together.
 pub(crate) const SMALL_TRANSFERS_BYTES: usize = 2 << 20;
 
 /// What is left of the budget.

@@ -30,7 +30,7 @@ pub fn raise() -> u64 {
 
 /// How many iSCSI sessions fit within `limit`, given the files that are open now.
 pub fn for_sessions(limit: u64) -> usize {
-    // Without /proc the open files cannot be counted, and the reserve has to cover them.
+    // Without /proc, the open files cannot be counted. They then come out of the reserve that `sessions_within` leaves.
     let open = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
     let most = sessions_within(limit, open as u64);
     if most < MAX_SESSIONS {
@@ -42,8 +42,8 @@ pub fn for_sessions(limit: u64) -> usize {
     most
 }
 
-/// Connections that have not logged in may use a quarter of the limit. Another quarter is reserved for operators, devices and
-/// servers.
+/// How many sessions fit within `limit` if `open` files are open already. Up to a quarter of the limit is left to connections
+/// that have not logged in. About another quarter is a reserve for operators, devices and other servers.
 fn sessions_within(limit: u64, open: u64) -> usize {
     let logging_in = (limit / 4).min(1024);
     let reserve = (limit / 4).clamp(32, 2048);

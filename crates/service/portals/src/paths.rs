@@ -2,10 +2,11 @@
 //!
 //! A tunnel expires before a guest gives up a silent path. But a guest whose connection is reset repeats its writes at once, and
 //! a write that has begun may stay at a slow disk for any time. So when a guest starts writing through another server, its first
-//! write challenges the standby of the old path. The write waits until that standby answers, or until the old connection and its
-//! commands have ended. Fences and reads never wait.
+//! write *challenges* the standby of the old path: the standby is pinged through the tunnel. The write waits until that standby
+//! answers, or until the old connection and its commands have ended. Fences and reads never wait.
 //!
-//! An iSCSI guest can be pinged directly (`registry::turns`). Its writes wait here only for tunnels that have ended.
+//! That applies to NVMe hosts. An iSCSI guest is pinged itself, instead of the standby (`registry::turns`). Its writes wait here
+//! only for tunnels that have ended.
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering::SeqCst;
@@ -56,7 +57,8 @@ pub(crate) struct Path<D: BlockDevice> {
     forwarded: Option<Arc<Forwarded<D>>>,
 }
 
-/// The forwarded connections that a write must wait for, each with the number of its challenge.
+/// The forwarded connections that a write must wait for. Each comes with the number of the [challenge](Challenges) that its
+/// standby must answer.
 pub(crate) struct PathChange<D: BlockDevice> {
     guest: Arc<Guest<D>>,
     server: usize,
@@ -107,7 +109,8 @@ impl<D: BlockDevice> Guests<D> {
             guest.count.fetch_add(1, SeqCst);
             forwarded
         });
-        // Make the next write challenge the standbys. The guest may have sent writes through a standby that have not arrived yet.
+        // No server has this number, so the guest's next write pings the standbys of its other paths, and waits for them. The
+        // guest may have sent writes through a standby that have not arrived yet.
         guest.last_server.store(usize::MAX, SeqCst);
         Path { guest, forwarded }
     }
@@ -170,7 +173,7 @@ impl<D: BlockDevice> Path<D> {
         })
     }
 
-    /// Records that the connection has ended, and starts no more commands.
+    /// Records that the connection has ended. Call it once the connection can start no more commands.
     pub(crate) fn end(&self) {
         if let Some(forwarded) = &self.forwarded
             && !forwarded.has_ended.swap(true, SeqCst)
@@ -196,7 +199,8 @@ impl<D: BlockDevice> Drop for Path<D> {
 }
 
 impl<D: BlockDevice> PathChange<D> {
-    /// Waits until no write of another path can overtake `task`.
+    /// Waits until no older write on the guest's other paths can land after `task`. For each path, either its standby has
+    /// answered the ping, or the connection and its commands have ended.
     pub(crate) async fn out_of_the_way(self, task: &Task<D>) {
         for (other, challenge) in &self.challenged {
             let drained = async {

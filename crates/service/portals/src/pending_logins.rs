@@ -2,7 +2,8 @@
 //! client that opens connections and stays silent cannot lock others out. One address may use only a part of the places. When no
 //! place is left, the oldest connection is closed.
 //!
-//! An NVMe controller adds a place at its host's address for each I/O queue that it was granted and has not connected.
+//! An NVMe controller adds a place for its host's address for each I/O queue that the host was granted, but has not connected
+//! yet.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -50,8 +51,8 @@ struct Room {
 }
 
 impl Room {
-    /// The waiting connections that are not expected NVMe queues, the oldest first. An address's oldest connections count as its
-    /// expected ones, up to `expected_max` for all addresses together.
+    /// The connections that count against the ordinary limits, the oldest first. Expected NVMe queues are left out: if an address
+    /// is expected to connect N queues, its N oldest connections are left out. At most `expected_max` are left out in total.
     fn strangers(&self, mut expected_max: usize) -> Vec<(u64, IpAddr)> {
         let mut counted: HashMap<IpAddr, usize> = HashMap::new();
         let mut strangers = Vec::new();
@@ -70,7 +71,7 @@ impl Room {
     }
 }
 
-/// Additional places for one address, until this is dropped.
+/// Raises the limit on connections that have not logged in, for one address, until this is dropped. It is for NVMe I/O queues.
 #[derive(Debug)]
 pub(super) struct Expected {
     from: IpAddr,
@@ -129,7 +130,8 @@ impl PendingLogins {
         })
     }
 
-    /// Waits while the connections that have lost their place, but are still open, push the total above the limit.
+    /// Waits until the number of open connections that have not logged in is within the limit again. It exceeds the limit while
+    /// connections that were told to close are still open.
     pub(super) async fn within_share(&self) {
         loop {
             let closed = self.closed.listen();
@@ -143,7 +145,7 @@ impl PendingLogins {
         }
     }
 
-    /// Prepares for connections from this address. [`Expected::set`] says how many.
+    /// Returns a handle that allows this address additional connections that have not logged in. [`Expected::set`] says how many.
     pub(super) fn expect_from(self: &Arc<Self>, from: IpAddr) -> Expected {
         Expected {
             from: network(from),
@@ -153,7 +155,7 @@ impl PendingLogins {
     }
 
     /// Takes a place for a connection from this address. It never fails. If the address has used up its share, its oldest
-    /// connection is told to close. If all places are taken, the oldest connection of any address is.
+    /// connection is told to close. Otherwise, if all places are taken, the oldest connection of any address is told to close.
     pub(super) fn enter(self: &Arc<Self>, from: IpAddr) -> Place {
         let from = network(from);
         let notice = Arc::<Notice>::default();

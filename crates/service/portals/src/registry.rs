@@ -39,8 +39,8 @@ pub enum Presented {
 /// What is known of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionInfo {
-    /// The session's ID. The provider's sessions are numbered in order. A tenant's sessions get random IDs, which reveal nothing
-    /// about other sessions.
+    /// The session's ID. Sessions without a tenant are numbered in order. A tenant's sessions get random IDs, which reveal
+    /// nothing about other sessions.
     pub id: u64,
     /// iSCSI name of the initiator, or NQN of the host.
     pub initiator: String,
@@ -107,7 +107,7 @@ pub(super) struct Entry {
     pub(super) asked: Arc<Asked>,
     pub(super) challenges: Challenges,
     pub(super) turn: turns::Turn,
-    /// It pings like QEMU.
+    /// Set once the ISID and the interval of the initiator's pings have shown that the initiator is QEMU.
     pub(super) is_qemu: AtomicBool,
     /// When an iSCSI initiator last sent anything, or an NVMe host a Keep Alive.
     pub(super) heard: Mutex<Instant>,
@@ -121,7 +121,7 @@ struct Sessions {
     by_id: BTreeMap<u64, Arc<Entry>>,
     /// The I/O queues of NVMe associations. Each has a connection, and so counts as a session.
     queues: usize,
-    /// The sessions and queues of each tenant.
+    /// The number of sessions and NVMe I/O queues of each tenant.
     of_tenants: std::collections::HashMap<String, usize>,
 }
 
@@ -316,8 +316,9 @@ impl Registry {
         its.map(|it| (it.target_port, it.local)).collect()
     }
 
-    /// The sessions that a new libiscsi login may be meant to replace. libiscsi uses a new ISID for each login, so they have
-    /// other ISIDs.
+    /// The older sessions that a new libiscsi login may be meant to replace: those of the same initiator name that libiscsi has
+    /// opened at the same or a corresponding target port. The ISID cannot identify them, because libiscsi uses a new one for each
+    /// login.
     pub(super) fn possibly_replaced(
         &self,
         tenant: Option<&str>,

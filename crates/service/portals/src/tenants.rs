@@ -1,5 +1,6 @@
-//! Who may log in to the target of a tenant. Anybody can claim an initiator's name, so a login needs an account of the tenant, or
-//! one of its addresses. A tenant that does not exist answers like one that does not admit the initiator.
+//! Who may log in to the target of a tenant. Anybody can claim an initiator's name, so a login must use an account of the tenant,
+//! or come from one of the tenant's networks. A login to a tenant that does not exist gets the same answer as one that an
+//! existing tenant refuses.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -108,7 +109,7 @@ impl Tenants {
         tenants.flat_map(|(name, tenant)| tenant.from.iter().map(move |network| (name, network)))
     }
 
-    /// The tenants that have this address.
+    /// The names of the tenants whose networks contain the address `peer`.
     pub(crate) fn at(&self, peer: IpAddr) -> impl Iterator<Item = &str> {
         self.by_name
             .iter()
@@ -121,9 +122,9 @@ impl Tenants {
 #[derive(Debug)]
 pub(crate) struct Logins {
     pub(crate) tenants: Arc<Tenants>,
-    /// The name of the provider's target.
+    /// The name of the provider's target: the pool's own target, which belongs to no tenant.
     pub(crate) target: String,
-    /// The provider's settings for this peer.
+    /// The login settings of the pool's own target, for the address `peer`.
     pub(crate) provider: Arc<Config>,
     pub(crate) peer: IpAddr,
 }

@@ -48,7 +48,7 @@ const OUTGOING_LIMIT_BYTES: usize = 32 * 1024 * 1024;
 const SEND_EARLY_BYTES: usize = 1024 * 1024;
 /// How long one send of at most [`SEND_BYTES`] may take before the initiator counts as dead.
 const SEND_LIMIT: Duration = Duration::from_secs(60);
-/// How long a closing connection tries to send its last responses. It sends none after a cancelled send.
+/// How long a closing connection tries to send its last responses. If an earlier send was cancelled midway, nothing more is sent.
 const LAST_WORDS: Duration = Duration::from_secs(2);
 
 /// Why a connection is over.
@@ -105,7 +105,8 @@ struct Session<D: BlockDevice> {
     /// The targets that SendTargets reports.
     targets: Vec<String>,
     established: Cell<bool>,
-    /// The number of the latest challenge that was sent to the initiator.
+    /// The number of the latest [challenge](crate::registry::challenge) that was sent to the initiator: a ping that it must
+    /// answer before its next commands run.
     challenged: Cell<u64>,
 }
 
@@ -121,24 +122,26 @@ struct Connection<D: BlockDevice> {
     /// The volumes or targets that this initiator asked for without a grant, and that were already reported. Each is reported
     /// once.
     withheld: RefCell<HashSet<Withheld>>,
-    /// The login was refused by the service, which has recorded it.
+    /// Set if the service, and not the protocol's state machine, has refused the login. The refusal is then recorded already.
     turned_away: Cell<bool>,
     /// Another server is at the other end.
     of_server: Cell<bool>,
     /// Commands whose data has not come yet, by ITT.
     waiting: RefCell<ByTag<Task<D>>>,
-    /// Commands that are about to run. The batch is always run before the reader awaits anything.
+    /// Commands that have arrived together, and are about to run together. The batch is always run before the reader awaits
+    /// anything.
     batch: RefCell<Batch<D>>,
     /// The commands that run as tasks, by ITT. The value is a serial number, which tells apart two commands with the same ITT.
     running: RefCell<ByTag<u64>>,
     next_serial: Cell<u64>,
-    /// Older sessions whose commands may still overtake those of this one.
+    /// Older sessions of the same initiator, whose running commands this session's commands may have to wait for.
     predecessors: RefCell<Vec<Arc<Predecessor<D>>>>,
-    /// A newer session waits for the answer to a challenge.
+    /// Set while another session of the initiator waits for the answer to the ping (the challenge) that was sent on this
+    /// connection.
     is_awaited: Cell<bool>,
-    /// When the initiator was last challenged because of a write that it might have given up.
+    /// When the initiator was last pinged in order to check that it has not given up a write on this connection.
     pinged: Cell<Option<Instant>>,
-    /// The session is known to ping like QEMU.
+    /// Set once the ISID and the interval of the initiator's pings have shown that the initiator is QEMU.
     is_qemu: Cell<bool>,
     /// Set while the reader starts a command. The reader sends all output afterwards, so a command that completes at once need
     /// not wake the writer.
@@ -183,7 +186,7 @@ pub(crate) async fn serve<D: BlockDevice>(
         }
     };
     let budgets = Budgets::new(OUTGOING_LIMIT_BYTES);
-    // The room stays reserved until this function returns, when the session's commands have ended.
+    // The memory stays reserved until this function returns, which is after the session's commands have ended.
     let full_buffers = service.memory.reserve(memory::ISCSI_SESSION_BYTES);
     if full_buffers.is_none() {
         let config = Arc::make_mut(&mut config);
@@ -394,8 +397,8 @@ impl<D: BlockDevice> Connection<D> {
                 if self.send_began.get().elapsed() > SEND_LIMIT {
                     return End::PeerDead;
                 }
-                // Sleep only if the timeout is due, to avoid spinning. A write on another path may be waiting for this task to
-                // send a challenge.
+                // An overdue timer would fire again at once, so sleep to avoid spinning. Do not sleep otherwise: a write on
+                // another path may be waiting for this task to ping the initiator.
                 if is_due {
                     reactor::sleep(Duration::from_millis(250)).await;
                 }
@@ -411,7 +414,8 @@ impl<D: BlockDevice> Connection<D> {
     /// Handles all pending events of the state machine.
     async fn dispatch(self: &Rc<Self>) -> Option<End> {
         loop {
-            // A command stays in the state machine while the output is over its limit, so that a challenge holds it back too.
+            // While the output is over its limit, leave the next command in the state machine. If the session is challenged
+            // (pinged for another session) meanwhile, the state machine can then still hold that command back until the answer.
             while self.machine.borrow().transmit_pending_bytes() > OUTGOING_LIMIT_BYTES
                 && self.machine.borrow().has_command()
             {

@@ -33,7 +33,8 @@ pub(super) struct Admitted<D: BlockDevice> {
     pub(super) targets: Vec<String>,
     /// The target's handle for the session.
     pub(super) tsih: NonZeroU16,
-    /// The sessions that it may have replaced.
+    /// The initiator's older sessions that this login may be meant to replace. The new session's commands may have to wait for
+    /// theirs.
     pub(super) predecessors: Vec<Arc<Predecessor<D>>>,
 }
 
@@ -172,8 +173,8 @@ pub(super) async fn admit<D: BlockDevice>(
     })
 }
 
-/// Chooses the target port of a login's nexus: see [`inherit`]. The flag says whether the login may replace a session that has
-/// this nexus.
+/// Chooses the target port of a login's nexus: see [`inherit`]. The second value says whether the login may replace an existing
+/// session that has this nexus.
 async fn target_port<D: BlockDevice>(
     service: &Service<D>,
     node: &logical_unit::TargetNode<D>,
@@ -182,7 +183,8 @@ async fn target_port<D: BlockDevice>(
     local: SocketAddr,
 ) -> (u16, bool) {
     let own = portal.target_port;
-    // libiscsi never uses an ISID again, so it has nothing to inherit.
+    // A login at a pool address keeps its portal's target port. So does one of libiscsi: it never uses an ISID again, so there is
+    // no earlier registration that it could inherit.
     if service.is_of_pool(own) || iscsi::target::is_libiscsi_isid(initiator.isid) {
         return (own, true);
     }
@@ -235,8 +237,8 @@ fn cut_off(reason: String) -> Refused {
     Refused::new(LoginStatus::AUTHORIZATION_FAILURE, reason)
 }
 
-/// Challenges the sessions that this login may replace, and waits until they hold their commands back: see
-/// [`crate::registry::challenge`].
+/// Makes each older session that this login may replace ping its initiator. Waits until those sessions hold their new commands
+/// back, which they do until the ping is answered. See [`crate::registry::challenge`].
 async fn challenge_older<D: BlockDevice>(
     service: &Service<D>,
     node: &logical_unit::TargetNode<D>,
@@ -257,7 +259,8 @@ async fn challenge_older<D: BlockDevice>(
     Ok(older)
 }
 
-/// Challenges other sessions of the initiator of `nexus`.
+/// Makes each session in `others` ping its initiator, which is that of `nexus`. Returns them as the predecessors that the
+/// commands of `nexus` may have to wait for.
 pub(super) fn challenge<D: BlockDevice>(
     node: &logical_unit::TargetNode<D>,
     nexus: &Nexus,
@@ -267,7 +270,7 @@ pub(super) fn challenge<D: BlockDevice>(
     let one = |entry: Arc<Entry>| {
         let mut theirs = nexus.clone();
         (theirs.initiator.isid, theirs.target_port) = (entry.info.isid, entry.info.target_port);
-        // Skip a session that has no nexus any more, or whose nexus the challenger has taken over. Neither has a command left.
+        // Skip a session whose nexus is detached, or now belongs to the calling session. In both cases, its commands have ended.
         let session = node.session(&theirs).filter(|_| theirs != *nexus)?;
         Some(Predecessor::challenge(entry, session, delays))
     };
@@ -293,8 +296,8 @@ async fn attach<D: BlockDevice>(
         match node.attach_at(nexus.clone(), portal.target_port, peer.to_string()) {
             Ok(session) => return Ok(session),
             Err(AttachError::Refused(reason)) => return Err(cut_off(reason)),
-            // A login inherits only a nexus that is free, and otherwise falls back to its portal's own target port. It always
-            // takes that port's nexus, even from a path that has inherited it.
+            // The login wanted to inherit the nexus of another target port, but a session is using that nexus. So the login falls
+            // back to its portal's own target port. There it replaces any session, even one that has inherited that port.
             Err(AttachError::InUse(old))
                 if !replaces
                     && nexus.target_port != portal.target_port

@@ -73,8 +73,8 @@ pub(super) async fn answer<D: BlockDevice>(
     }
 }
 
-/// Waits briefly until the pending replies to other servers are sent. A request to join or to switch over triggers the shutdown
-/// before its own reply is sent.
+/// Waits briefly until the pending replies to other servers are sent. This is needed because a request to join or to switch over
+/// starts this server's shutdown before the reply to that request is sent.
 pub(crate) async fn wait_for_replies<D: BlockDevice>(service: &Service<D>) {
     let deadline = Instant::now() + REPLYING;
     while Arc::strong_count(&service.answering) > 1 && Instant::now() < deadline {

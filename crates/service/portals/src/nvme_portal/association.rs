@@ -26,22 +26,23 @@ use crate::pending_logins::Expected;
 
 /// How long a controller may be idle while it has no keep-alive time (NVMe Base 2.1, 3.5.2 and 3.1.3.3).
 const IDLE_LIMIT: Duration = Duration::from_secs(120);
-/// The epoch of an association that has ended.
+/// The value of `Association::epoch` once the association has ended.
 const ENDED: u32 = u32::MAX;
 /// How many Keep Alives prove that the host still uses an association that is in doubt. One is not enough, because it may have
 /// been sent before the host gave up the controller. Linux sends the second only after the response to the first.
 const PROOFS: u8 = 2;
 
 struct Queues<D: BlockDevice> {
-    /// The I/O queues of this epoch.
+    /// The I/O queues that were connected since the last controller reset (the current epoch), by queue number.
     current: BTreeMap<u16, Arc<NexusSession<D>>>,
-    /// The I/O queues of any epoch that are not detached yet.
+    /// The number of I/O queues whose nexus is not detached yet, including queues from before a reset.
     attached: usize,
     /// Why the association has ended.
     end: Option<String>,
     /// How many I/O queues the host may connect.
     granted: u16,
-    /// Extra places among the pending logins, for the granted queues that the host has not connected yet.
+    /// Raises the limit on connections that have not logged in, by one for each granted queue that the host has not connected
+    /// yet.
     expected: Expected,
 }
 
@@ -58,14 +59,15 @@ pub(super) struct Association<D: BlockDevice> {
     pub(super) id: u16,
     /// The identifier of its portal.
     pub(super) port: u16,
-    /// The subsystem of the provider or of a tenant.
+    /// The NVMe subsystem that the host has connected to: a tenant's, or the pool's own.
     pub(super) node: Arc<logical_unit::TargetNode<D>>,
     /// The host's identity for persistent reservations, which all its queues share.
     pub(super) host: Nexus,
     /// The IP address from which the host connected the admin queue.
     pub(super) peer: IpAddr,
     pub(super) is_discovery: bool,
-    /// `None` if its I/O queues have small buffers.
+    /// The memory that is reserved for the I/O queues. `None` if the budget was used up, so that they have
+    /// [small buffers](crate::memory).
     pub(super) full_buffers: Option<FullBuffers>,
     pub(super) controller: Mutex<Controller>,
     /// Whether the host accepts command retry delays. It is copied from `controller`, so that I/O queues can read it without the
@@ -74,7 +76,8 @@ pub(super) struct Association<D: BlockDevice> {
     pub(super) backoff: Mutex<Backoff>,
     /// How many more Keep Alives are needed to end the doubt. Zero if the association is not in doubt.
     missing_proofs: AtomicU8,
-    /// Notified when there may be asynchronous events to report, or when the queues, the doubt or the epoch change.
+    /// Notified when there may be asynchronous events to report, and when `queues` or `epoch` changes, or the association enters
+    /// or leaves the state "in doubt".
     pub(super) changed: Event,
     /// Incremented whenever all I/O queues are ended, as at a controller reset. A queue of an earlier epoch begins no command.
     epoch: AtomicU32,
@@ -147,7 +150,7 @@ impl<D: BlockDevice> Association<D> {
         nexus
     }
 
-    /// The epoch that a new I/O queue belongs to. `None` once the association has ended.
+    /// The current epoch: how often all I/O queues were ended, as at a controller reset. `None` once the association has ended.
     pub(super) fn epoch(&self) -> Option<u32> {
         Some(self.epoch.load(SeqCst)).filter(|epoch| *epoch != ENDED)
     }
@@ -172,7 +175,7 @@ impl<D: BlockDevice> Association<D> {
         self.queues.lock().current.contains_key(&queue)
     }
 
-    /// Waits until it has no I/O queue with this number.
+    /// Waits until the association has no I/O queue with this number.
     pub(super) async fn queue_gone(&self, queue: u16) {
         self.until(|| !self.has_queue(queue)).await;
     }
@@ -187,7 +190,8 @@ impl<D: BlockDevice> Association<D> {
         }
     }
 
-    /// Notes how many I/O queues the host may connect. Linux opens all their sockets before it sends the first Connect.
+    /// Notes how many I/O queues the host may connect, and allows it that many more connections that have not logged in. Linux
+    /// opens the sockets of all queues before it sends the first Connect.
     pub(super) fn grant_queues(&self, count: u16) {
         let mut queues = self.queues.lock();
         queues.granted = count;
@@ -206,7 +210,8 @@ impl<D: BlockDevice> Association<D> {
         }
     }
 
-    /// Counts a Keep Alive towards ending the doubt. Call it before the response is sent.
+    /// Counts a Keep Alive as a sign that the host still uses the controller. After [`PROOFS`] of them, the association is no
+    /// longer in doubt. Call it before the response is sent.
     pub(super) fn lessen_doubt(&self) {
         let one_less = |missing: u8| missing.checked_sub(1);
         if self.missing_proofs.fetch_update(SeqCst, SeqCst, one_less) == Ok(1) {
@@ -230,13 +235,15 @@ impl<D: BlockDevice> Association<D> {
         Some((epoch, queues.current.values().cloned().collect()))
     }
 
-    /// Waits until the host shows that it still uses the queues of this epoch. That never happens once the epoch is over.
+    /// Waits until the association is not in doubt, and `epoch` is its current epoch. Never returns if the queues of `epoch` were
+    /// ended, as by a controller reset.
     pub(super) async fn confirmed(&self, epoch: u32) {
         self.until(|| !self.is_in_doubt() && self.epoch() == Some(epoch))
             .await;
     }
 
-    /// Adds an I/O queue; false if its epoch is over or its number is taken.
+    /// Adds an I/O queue. Returns false if the controller was reset or has ended since `epoch`, or if the queue's number is in
+    /// use.
     pub(super) fn add_queue(&self, epoch: u32, queue: u16, session: &Arc<NexusSession<D>>) -> bool {
         let mut queues = self.queues.lock();
         if self.epoch() != Some(epoch) || queues.current.contains_key(&queue) {
@@ -257,8 +264,8 @@ impl<D: BlockDevice> Association<D> {
         }
     }
 
-    /// Ends the association. An I/O queue passes its own `epoch`. If that epoch is over, the queue was expected to close, and
-    /// nothing happens.
+    /// Ends the association. An I/O queue passes the `epoch` in which it was connected. If the controller was reset or shut down
+    /// since, that queue was expected to close, and nothing happens.
     pub(super) fn end(&self, epoch: Option<u32>, why: String, subsystem: &Subsystem<D>) {
         let mut queues = self.queues.lock();
         if self
@@ -271,7 +278,8 @@ impl<D: BlockDevice> Association<D> {
         }
     }
 
-    /// Starts the next epoch, and hands the current I/O queues to the subsystem as retired.
+    /// Starts the next epoch, and ends the current I/O queues. The subsystem keeps them on its list of *retired* queues, so that
+    /// later commands of the host wait for the commands that are still running on them.
     ///
     /// A command is counted as running before its queue checks the epoch, and the epoch changes before the queues are retired. So
     /// either a later command of the host sees the old command and waits, or the old command sees the new epoch and does not run.

@@ -26,8 +26,8 @@ use crate::tenants::Tenants;
 /// not be able to use up all sessions.
 const UNPROVEN_DISCOVERIES_MAX: usize = 256;
 
-/// How long a Connect waits for the end of the queue that has its number. SPDK uses a number again right after it has closed a
-/// queue, and another reactor may not have noticed that yet.
+/// How long a Connect waits for an older queue with the same queue number to end. SPDK reuses a number right after it has closed
+/// a queue, and the reactor of the old connection may not have noticed the close yet.
 const REUSE_LIMIT: Duration = Duration::from_secs(2);
 
 /// A Connect that was accepted. The queue joins its association only when the host has authenticated, so that a stranger can
@@ -134,7 +134,7 @@ impl<D: BlockDevice> Connection<D> {
             };
         let (queue, entries, has_flow_control) =
             (connect.queue, connect.entries, connect.has_flow_control);
-        // Linux sends no secret to the well-known discovery subsystem.
+        // Discovery needs no authentication, because Linux sends no secret to the well-known discovery subsystem.
         let must_authenticate = !association.is_discovery
             && match association.node.tenant() {
                 None => self.service.subsystem.requires_authentication(),
@@ -150,7 +150,8 @@ impl<D: BlockDevice> Connection<D> {
             tenants,
         }));
         let admitted = match must_authenticate {
-            // Linux does not try again after a failed authentication, so a host that would find no room is refused before it.
+            // Check the session limit before the authentication. A refusal afterwards would be final, because Linux does not try
+            // again after a failed authentication.
             true => self.check_room(tenant.as_deref()),
             false => self.join(SessionAuth::None),
         };
@@ -312,7 +313,8 @@ impl<D: BlockDevice> Connection<D> {
         ))
     }
 
-    /// Authentication Send and Receive. A host may repeat them on a queue that it uses; a failure then ends the association.
+    /// Handles Authentication Send and Authentication Receive. A host may authenticate again on a queue that is in use. If that
+    /// fails, the association ends.
     pub(super) fn authenticate(
         self: &Rc<Self>,
         command: &Command,
@@ -396,8 +398,8 @@ impl<D: BlockDevice> Connection<D> {
             }
             Err(why) => {
                 if let Some(session) = session {
-                    // Keep the association alive until the nexus is detached. That reserves its controller identifier, which is
-                    // part of the nexus.
+                    // Keep the association alive until the nexus is detached. The nexus contains the controller identifier, so no
+                    // new association may get that identifier before then.
                     let association = association.clone();
                     reactor::spawn_detached(async move {
                         session.detach(DetachReason::NexusLoss).await;

@@ -42,7 +42,8 @@ const LONG_DATA_BYTES: usize = 48 * 1024;
 const HEADERS_BYTES: usize = 1024;
 /// Once this much output is queued, it is sent before the next command is handled.
 const SEND_BYTES: usize = 128 * 1024;
-/// The limit for the data of large commands and of the output. While the output alone exceeds it, nothing more is received.
+/// The memory limit for the data of large commands and the unsent output together. While the output alone exceeds it, nothing
+/// more is received.
 const BUSY_LIMIT_BYTES: usize = 16 << 20;
 /// How long Connect and authentication may take.
 const LOGIN_LIMIT: Duration = Duration::from_secs(15);
@@ -54,7 +55,8 @@ const LAST_SEND: Duration = Duration::from_secs(2);
 /// meanwhile. A host that disconnects closes its I/O queues first, and then waits for the shutdown of the controller.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 
-/// While its association is in doubt, a queue that has asked for data may be silent for this long.
+/// While its association is in doubt, a queue waits this long for write data that it has requested from the host. Then the
+/// connection is closed.
 const SILENCE_LIMIT: Duration = Duration::from_secs(3);
 
 /// Why a connection is over.
@@ -122,7 +124,7 @@ pub(super) enum Waiting<D: BlockDevice> {
     /// A fabrics or admin command.
     Control(Command),
     Io(Pending<D>),
-    /// A write, or both halves of a fused pair, whose R2T is held back.
+    /// A write, or both halves of a fused pair, whose R2T is held back until there is memory for the data.
     Room(Vec<(Capsule, Pending<D>)>),
 }
 
@@ -141,17 +143,19 @@ pub(super) struct Connection<D: BlockDevice> {
     pub(super) fuser: RefCell<Fuser>,
     /// The deadline for the second half of the fused pair whose first half is in `fuser`.
     pub(super) fused_until: Cell<Option<Instant>>,
-    /// Commands that are about to run. The batch is always run before the reader waits for input or for a send.
+    /// Commands that have arrived together, and are about to run together. The batch is always run before the reader waits for
+    /// input or for a send.
     pub(super) batch: RefCell<Batch<D>>,
     pub(super) budgets: Budgets,
     /// The memory reserved for each write whose R2T was sent, with its command identifier.
     pub(super) shares: RefCell<Vec<(u16, Share)>>,
-    /// The reader is starting a command, and sends its response if that is ready at once.
+    /// Set while the reader starts a command. The reader sends all output afterwards, so a command that completes at once need
+    /// not wake the writer.
     pub(super) starting: Cell<bool>,
     /// When the current input arrived, or when the reader last finished waiting for the host to accept output. Command latency is
     /// measured from here.
     pub(super) received: Cell<Instant>,
-    /// The deadline of [`SILENCE_LIMIT`], and the value that `received` had when that deadline was set.
+    /// While [`SILENCE_LIMIT`] applies: when it runs out, and the value of `received` when it began. New input starts it again.
     silence: Cell<Option<(Instant, Instant)>>,
     /// There is something to send.
     pub(super) output: Signal,
@@ -244,8 +248,8 @@ impl<D: BlockDevice> Connection<D> {
         }
     }
 
-    /// Checks the keep-alive time after each wait. If the daemon was suspended, the host may long since have given up the
-    /// commands that are still in the socket.
+    /// The reader calls this after each wait. It records the time, and fails if the keep-alive time has run out. If the daemon
+    /// was suspended, the host may long since have given up the commands that are still in the socket.
     fn wake(&self) -> Result<(), End> {
         self.received.set(Instant::now());
         match self.member.get() {

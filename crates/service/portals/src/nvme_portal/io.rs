@@ -34,7 +34,7 @@ pub(super) struct Pair<D: BlockDevice> {
     data: [Result<BytesMut, Status>; 2],
 }
 
-/// The commands of other connections that a command must not overtake.
+/// The other connections of the same host whose running commands a new command must wait for.
 pub(super) struct Ahead<D: BlockDevice> {
     predecessors: Vec<Predecessor<D>>,
     change: Option<PathChange<D>>,
@@ -252,13 +252,14 @@ impl<D: BlockDevice> Connection<D> {
         }
     }
 
-    /// Runs `task`, and then the tasks in `then`. It either starts now, or joins the batch that [`Connection::run_batch`] runs.
+    /// Runs `task`, and then the tasks in `then`. `task` either starts now, or joins the batch that [`Connection::run_batch`]
+    /// runs.
     fn run(self: &Rc<Self>, queue: &IoQueue<D>, task: Task<D>, data: BytesMut, then: Vec<Task<D>>) {
         let since = self.received.get();
         task.begin(since);
         then.iter().for_each(|later| later.begin(since));
-        // The fence orders `begin` before the check of the epoch: see `Association::retire`. If the epoch is over, the connection
-        // is about to be closed, and the command is dropped.
+        // The memory fence orders `begin` before the check of the epoch: see `Association::retire`. If the epoch has changed, the
+        // controller was reset or has ended. The connection is then about to be closed, so the command is dropped.
         fence(SeqCst);
         if queue.association.epoch() != Some(queue.epoch) {
             return;
@@ -290,8 +291,8 @@ impl<D: BlockDevice> Connection<D> {
         }
     }
 
-    /// Whether the host may have given up a command that changes something, and repeated it through another controller. Such a
-    /// command waits until the doubt ends.
+    /// Whether `task` returns no data, as a write does, and the host may have given it up and repeated it through another
+    /// controller. Such a command waits until the association is no longer in doubt.
     fn may_be_late(&self, queue: &IoQueue<D>, task: &Task<D>) -> bool {
         queue.association.is_in_doubt()
             && task.data_in_bytes() == 0
@@ -301,7 +302,7 @@ impl<D: BlockDevice> Connection<D> {
                 .has_other_controller(&queue.association)
     }
 
-    /// Runs the commands that have come together.
+    /// Runs the batch: the commands that have arrived together, and were collected by [`Connection::run`].
     pub(super) fn run_batch(self: &Rc<Self>) {
         self.batch
             .borrow_mut()
@@ -315,7 +316,7 @@ impl<D: BlockDevice> Connection<D> {
         }
     }
 
-    /// Runs a command that has to wait as a task of the reactor. The task continues even if the connection closes.
+    /// Starts a reactor task for a command that cannot complete at once. The task continues even if the connection closes.
     pub(super) fn start(
         self: &Rc<Self>,
         mut task: Task<D>,
@@ -352,8 +353,8 @@ impl<D: BlockDevice> Connection<D> {
                 }
                 false => None,
             };
-            // Called if a write has to wait for pool space. Its memory is counted elsewhere from then on, so its share is
-            // released for other transfers.
+            // Called if a write has to wait for pool space. The logical unit counts the write's memory from then on, so its share
+            // of this connection's memory budget is released for other commands.
             let set_aside = || {
                 drop(share.take());
                 let (first, _) = ids_of(tag);

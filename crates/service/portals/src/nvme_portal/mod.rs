@@ -29,13 +29,13 @@ use crate::leased::Incoming;
 pub struct NvmePortal {
     /// The bound address, with its real port.
     pub address: SocketAddr,
-    /// The port identifier. Identifiers up to [`api::defaults::NVME_PORTALS_MAX`] are for the servers' own portals. The same
-    /// number of higher ones are for pool addresses.
+    /// The port identifier. Identifiers up to [`api::defaults::NVME_PORTALS_MAX`] are for the servers' own portals. Higher ones,
+    /// up to twice that number, are for pool addresses.
     pub id: u16,
 }
 
 impl NvmePortal {
-    /// Whether the address moves with the pool.
+    /// Whether the portal is a pool address, which moves to whichever server is active.
     pub fn is_of_pool(&self) -> bool {
         self.id > api::defaults::NVME_PORTALS_MAX
     }
@@ -49,7 +49,8 @@ pub struct NvmeConfig {
     pub queues_max: u16,
     /// The longest keep-alive time that a host may choose.
     pub keep_alive_max_ms: u32,
-    /// Whether every server of the pool can read the registration of an NVMe host. Until then, no host can connect.
+    /// Whether every server of the pool runs a version that can read the stored registration of an NVMe host. While this is
+    /// false, hosts can connect only for discovery.
     pub is_understood: Box<dyn Fn() -> bool + Send + Sync>,
 }
 

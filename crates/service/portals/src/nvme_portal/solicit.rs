@@ -10,8 +10,8 @@ use super::io::Pending;
 use crate::tasks::Share;
 
 impl<D: BlockDevice> Connection<D> {
-    /// Fetches the blocks of a write, or of both halves of a fused pair. Data in a capsule is here already, and is not counted:
-    /// the size of the queue limits it.
+    /// Fetches the blocks of a write, or of both halves of a fused pair. Only data that needs an R2T counts against the memory
+    /// budget. In-capsule data has arrived already, and the queue's depth limits its amount.
     pub(super) fn fetch_blocks<const N: usize>(
         self: &Rc<Self>,
         queue: &IoQueue<D>,

@@ -16,8 +16,8 @@ use super::association::Association;
 use super::{NvmeConfig, NvmePortal};
 use crate::tenants::Tenants;
 
-/// The number of controller identifiers for each portal. No two portals share an identifier, because Linux rejects a controller
-/// whose identifier is still used by another of its paths, even one from before a restart.
+/// The number of controller identifiers for each portal. No two portals share an identifier. Linux rejects a new controller if
+/// another of its paths still has a controller with that identifier, even one from before a restart of the daemon.
 const CONTROLLERS_PER_PORTAL: u16 = 0xffef / (2 * api::defaults::NVME_PORTALS_MAX);
 
 pub(crate) struct Subsystem<D: BlockDevice> {
@@ -26,7 +26,7 @@ pub(crate) struct Subsystem<D: BlockDevice> {
     pub(super) keep_alive_max_ms: u32,
     pub(super) is_understood: Box<dyn Fn() -> bool + Send + Sync>,
     pub(super) portals: Mutex<BTreeMap<u16, NvmePortal>>,
-    /// By host NQN; `None` while no authentication is required.
+    /// The authentication accounts, by host NQN. `None` while no authentication is required.
     accounts: Mutex<Option<HashMap<String, Account>>>,
     /// By controller identifier. An identifier becomes free when the last queue of its association has gone.
     associations: Mutex<HashMap<u16, Weak<Association<D>>>>,
@@ -58,7 +58,8 @@ impl<D: BlockDevice> Predecessor<D> {
     }
 }
 
-/// The generation of the discovery log follows the clock, so that it also rises across a restart or a failover.
+/// The wall-clock time in milliseconds. It serves as the generation of the discovery log, so that the generation also rises
+/// across a restart or a failover.
 fn generation_now() -> u64 {
     u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or(0)
 }
@@ -89,7 +90,8 @@ impl<D: BlockDevice> Subsystem<D> {
         subsystem
     }
 
-    /// Sets the provider's accounts. If there is any account, even one for iSCSI, every host must authenticate.
+    /// Sets the accounts of the hosts that belong to no tenant. If there is any account, even one for iSCSI, every such host must
+    /// authenticate.
     pub(crate) fn set_accounts(&self, accounts: Option<&Accounts>) {
         *self.accounts.lock() = accounts.map(crate::tenants::hosts_of);
     }
@@ -122,7 +124,8 @@ impl<D: BlockDevice> Subsystem<D> {
             .filter_map(|offset| first.checked_add(offset))
             .find(|id| !all.contains_key(id))?;
         let association = Arc::new(new(id));
-        // Read the generation under the lock, so that any later change of it finds the new association.
+        // Read the generation while `associations` is locked. A thread that raises it later then finds the new association in the
+        // list, and notifies it.
         let generation = self.generation.load(SeqCst);
         association.controller.lock().discovery_changed(generation);
         all.insert(id, Arc::downgrade(&association));
@@ -162,7 +165,8 @@ impl<D: BlockDevice> Subsystem<D> {
         self.has_doubtful.store(true, SeqCst);
     }
 
-    /// The queues of a host's other controllers that are in doubt, and have commands running on a logical unit.
+    /// Returns the queues that a write through `of` must wait for: those that have commands running on `lun`, and belong to
+    /// another controller of the same host that is in doubt.
     fn doubtful_predecessors(&self, of: &Association<D>, lun: u16) -> Vec<Predecessor<D>> {
         let (mut doubtful, mut found) = (self.doubtful.lock(), Vec::new());
         doubtful.retain(|other| {
@@ -185,7 +189,8 @@ impl<D: BlockDevice> Subsystem<D> {
         found
     }
 
-    /// Raises the generation of the discovery log, and tells the discovery controllers that `concerns` selects.
+    /// Raises the generation of the discovery log, and reports the change to each discovery controller for which `concerns` is
+    /// true.
     pub(super) fn discovery_changed(&self, concerns: impl Fn(&Association<D>) -> bool) {
         self.generation.fetch_add(1, SeqCst);
         self.generation.fetch_max(generation_now(), SeqCst);
@@ -203,14 +208,16 @@ impl<D: BlockDevice> Subsystem<D> {
         self.discovery_changed(|_| true);
     }
 
-    /// Tells a discovery controller if its host's address now belongs to other tenants, and so discovers other subsystems.
+    /// Call it after the tenants have changed. Discovery shows a host the subsystems of the tenants whose networks contain the
+    /// host's IP address. Each discovery controller for which that set of tenants has changed is told that its log has changed.
     pub(crate) fn tenants_changed(&self, before: &Tenants, now: &Tenants) {
         if !before.addresses().eq(now.addresses()) {
             self.discovery_changed(|host| !before.at(host.peer).eq(now.at(host.peer)));
         }
     }
 
-    /// Makes later commands of the same host wait for what these queues have begun.
+    /// Adds ended I/O queues to the list `retired`. Later commands of the same host then wait for the commands that are still
+    /// running on those queues.
     pub(super) fn retire(&self, queues: impl Iterator<Item = Arc<NexusSession<D>>>) {
         let mut retired = self.retired.lock();
         retired.extend(queues);
@@ -224,12 +231,13 @@ impl<D: BlockDevice> Subsystem<D> {
         self.has_retired.store(!retired.is_empty(), SeqCst);
     }
 
-    /// The queues that a host has given up, or may have, and that have commands running on the logical unit of `task`. The host
-    /// sends these commands again, and then newer ones, which the old ones must not overwrite.
+    /// The queues that `task` must wait for: those that its host has given up, or may have given up, and that still have commands
+    /// running on the same logical unit. The host repeats such commands and then sends newer writes, which the old commands must
+    /// not overwrite.
     pub(super) fn predecessors(&self, of: &Association<D>, task: &Task<D>) -> Vec<Predecessor<D>> {
         let (lun, mut found) = (task.lun(), Vec::new());
-        // Check the queues in doubt first. A queue can move from that list to the retired one, and would be missed in the other
-        // order.
+        // Check the queues in doubt before the retired ones. A queue can move from the first list to the second meanwhile, and
+        // would be missed if the lists were checked in the opposite order.
         if self.has_doubtful.load(SeqCst) && task.data_in_bytes() == 0 {
             found = self.doubtful_predecessors(of, lun);
         }

@@ -32,7 +32,8 @@ impl<D: BlockDevice> Subsystem for View<'_, D> {
         &self.nqn
     }
 
-    /// Discovery is not authenticated, so a tenant's subsystem is reported only to its addresses.
+    /// The NQNs that discovery reports to this host. Discovery is not authenticated, so a tenant's subsystem is reported only to
+    /// hosts in that tenant's networks.
     fn discovered(&self) -> Vec<String> {
         let tenants = self.service.tenants();
         let owners = [None].into_iter().chain(tenants.at(self.peer).map(Some));
@@ -43,8 +44,8 @@ impl<D: BlockDevice> Subsystem for View<'_, D> {
 
     fn namespace(&self, lun: u16) -> Option<Namespace> {
         let session = self.session?;
-        // Called for its side effect: it makes the host a user of the volume. Linux sends no command other than Identify for a
-        // disk that is mounted but idle.
+        // Called for its side effect: it lists the host as a user of the volume. Identify must count as use, because Linux sends
+        // no other command for a disk that is mounted but idle.
         session.block_bytes(lun);
         let Description {
             record,

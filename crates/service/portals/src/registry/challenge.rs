@@ -2,8 +2,9 @@
 //!
 //! libiscsi logs in with a new ISID after it has given up a connection, so the login does not say which session it replaces. It
 //! may replace none: QEMU has one session for each disk, and two during a live migration. Therefore each older session is
-//! [challenged](iscsi::target::Connection::challenge). The login waits until the older session holds its new commands back. A
-//! command of the new session then waits for those that a silent [`Predecessor`] still has running on the same logical unit.
+//! [challenged](iscsi::target::Connection::challenge): it pings its initiator, and holds its new commands back until the answer.
+//! The login waits until that hold is in force. While an older session (a [`Predecessor`]) has no answer, each command of the new
+//! session waits for the older session's running commands on the same logical unit.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -26,7 +27,7 @@ pub(crate) struct Challenges {
     pub(crate) answered: Progress,
 }
 
-/// The number of the latest challenge that has reached a stage.
+/// The number of the latest challenge that has reached one of the three stages in [`Challenges`]: asked, held or answered.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     number: AtomicU64,
@@ -76,7 +77,7 @@ pub(crate) enum Delays {
     Writes,
 }
 
-/// A session that another one may have replaced.
+/// Another session of the same initiator, which the initiator may have given up. New commands may have to wait for its commands.
 pub(crate) struct Predecessor<D: BlockDevice> {
     entry: Arc<Entry>,
     session: Arc<NexusSession<D>>,
@@ -85,7 +86,7 @@ pub(crate) struct Predecessor<D: BlockDevice> {
 }
 
 impl<D: BlockDevice> Predecessor<D> {
-    /// Challenges a session.
+    /// Asks the session `entry` to ping its initiator, and to hold its new commands back until the answer.
     pub(crate) fn challenge(
         entry: Arc<Entry>,
         session: Arc<NexusSession<D>>,
@@ -107,15 +108,15 @@ impl<D: BlockDevice> Predecessor<D> {
         self.entry.challenges.held.reached(self.number).await;
     }
 
-    /// Whether one of its commands could still overtake those of the new session.
+    /// Whether a command of the older session could still land after a command of the new session.
     pub(crate) fn may_overtake(&self) -> bool {
         let challenges = &self.entry.challenges;
         !challenges.held.has(self.number)
             || !challenges.answered.has(self.number) && self.session.is_running(None)
     }
 
-    /// Waits until the older session's initiator has answered, or until that session runs no command that `task` must not
-    /// overtake.
+    /// Waits until `task` may run: the initiator has answered the ping on the older session, or that session's running commands
+    /// on the same logical unit have ended.
     pub(crate) async fn out_of_the_way(&self, task: &Task<D>) {
         if self.delays == Delays::Writes && !task.may_write() {
             return;

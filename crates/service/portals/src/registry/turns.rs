@@ -29,8 +29,9 @@ impl Turn {
         self.is_contested.load(SeqCst)
     }
 
-    /// Whether a write that arrives now may be one that the guest has given up. The guest has answered a ping that was sent at
-    /// `pinged`. The time of the answer does not count, because the network may have held it back with the write.
+    /// Whether a write that arrives now may be one that the guest has given up. `pinged` is when the last answered ping on this
+    /// session was sent. The time of the answer does not count, because the network may have delayed the answer together with the
+    /// write.
     pub(crate) fn may_be_late(
         &self,
         pinged: Option<Instant>,
@@ -60,7 +61,8 @@ impl Sessions {
             .collect()
     }
 
-    /// Makes a new session and its rivals take the turn before their next write, because a login counts as a change of path.
+    /// Marks a new session and the initiator's sessions at other servers (its rivals), so that the next write of each calls
+    /// [`Registry::take_turn`]. A login counts as a change of path.
     pub(super) fn contest_turn(&self, new: &Entry) {
         for rival in self.rivals(new) {
             rival.turn.is_contested.store(true, SeqCst);
@@ -70,7 +72,8 @@ impl Sessions {
 }
 
 impl Registry {
-    /// Notes that `writer` begins to write. Returns its rivals, which it has to challenge.
+    /// Notes that `writer` begins to write. Returns the initiator's sessions at other servers (its rivals), which the caller must
+    /// challenge.
     pub(crate) fn take_turn(&self, writer: &Entry) -> Vec<Arc<Entry>> {
         let sessions = self.sessions.lock();
         let rivals = sessions.rivals(writer);

@@ -13,15 +13,19 @@ use logical_unit::Task;
 
 use crate::memory::{SMALL_COMMAND_BYTES, SMALL_TRANSFERS_BYTES};
 
-/// A volume whose commands use less memory than this may start another command even if the limit is reached.
+/// A volume whose commands use less memory than this may start another command even if the connection's limit is reached. This is
+/// the volume's *reserve*.
 const RESERVE_BYTES: usize = 2 << 20;
-/// No reserve is granted once all commands together use this multiple of the limit.
+/// Once all commands together use this multiple of the connection's limit, no volume may exceed the limit any more, not even with
+/// its [reserve](RESERVE_BYTES).
 const LIMITS_MAX: usize = 4;
-/// Reads up to this length are not counted. The number of commands in a connection limits their memory.
+/// Reads up to this length do not count against the budget. Their memory is bounded by the connection's queue depth.
 const SMALL_READ_BYTES: usize = 128 << 10;
-/// The memory limit for running tasks that have passed a rate limit.
+/// The memory limit for the running tasks of volumes or tenants with a rate limit. A task counts once the rate limit has let it
+/// pass.
 const RELEASED_MAX_BYTES: usize = 16 << 20;
-/// The minimum size that a task counts as after passing a rate limit. So at most 128 run at once, as without a rate limit.
+/// Each task counts as at least this many bytes against [`RELEASED_MAX_BYTES`]. So at most 128 such tasks run at once, as without
+/// a rate limit.
 const TASK_BYTES: usize = RELEASED_MAX_BYTES / 128;
 
 #[derive(Default)]
@@ -82,7 +86,8 @@ impl Drop for Counted<'_> {
 /// One memory limit of a connection. The connection's unsent output counts against it too.
 pub(crate) struct Budget {
     limit_bytes: usize,
-    /// The connection has [small buffers](crate::memory). That lowers the limit, but as many volumes as before get a reserve.
+    /// Whether the connection has [small buffers](crate::memory). The limit is then [`SMALL_TRANSFERS_BYTES`]. The cap on the
+    /// volumes' reserves is still computed from `limit_bytes`.
     is_small: Cell<bool>,
     total: Rc<Total>,
     /// By LUN.
@@ -158,8 +163,8 @@ impl Budget {
 pub(crate) struct Budgets {
     /// For large reads, and for the writes whose data an NVMe queue asks for.
     pub(crate) transfers: Budget,
-    /// For the tasks that have passed a rate limit. Without this budget, a fence would have to drain a whole backlog, and all
-    /// reads of that backlog would allocate their buffers at once.
+    /// For the tasks that a rate limit has let pass. Without this budget, a whole backlog of tasks could start at once. A fence
+    /// would then have to wait for all of them, and all their reads would allocate buffers at the same time.
     released: Budget,
 }
 
@@ -192,12 +197,13 @@ impl Budgets {
         self.output_sent();
     }
 
-    /// Whether a task without a rate limit needs [`Budgets::wait`].
+    /// Whether a task that has no rate limit counts against the memory budget, and so must call [`Budgets::wait`].
     pub(crate) fn counts<D: BlockDevice>(&self, task: &Task<D>) -> bool {
         task.data_in_bytes() > SMALL_READ_BYTES as u64 || !self.allows_batch(task)
     }
 
-    /// Whether a task may join a batch, which reads without taking a share.
+    /// Whether a task may run in a batch with other commands. Reads in a batch do not count against the budget, so a connection
+    /// with small buffers keeps its larger reads out of batches.
     pub(crate) fn allows_batch<D: BlockDevice>(&self, task: &Task<D>) -> bool {
         !self.transfers.is_small.get()
             || task.data_in_bytes() <= SMALL_COMMAND_BYTES as u64
@@ -206,8 +212,8 @@ impl Budgets {
 
     /// Waits for the rate limits if the task `is_limited`, and then for memory. Commands on reservations wait for neither.
     ///
-    /// A task takes its share only when its task attribute lets it start. Otherwise it could hold memory that an earlier task
-    /// needs, while it waits for that task.
+    /// A task takes its share of the budget only when its SCSI task attribute, such as ORDERED, lets it start. Otherwise it could
+    /// wait for an earlier task while it holds the memory that the earlier task needs.
     pub(crate) async fn wait<D: BlockDevice>(
         &self,
         task: &mut Task<D>,

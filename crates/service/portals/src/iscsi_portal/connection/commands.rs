@@ -88,7 +88,7 @@ impl<D: BlockDevice> Connection<D> {
         batch.add(task, data, self.received.get(), |tried| self.tried(tried));
     }
 
-    /// Runs the commands that have come together.
+    /// Runs the batch: the commands that have arrived together, and were collected by [`Connection::run`].
     pub(super) fn run_batch(self: &Rc<Self>) {
         let mut batch = self.batch.borrow_mut();
         batch.execute(self.received.get(), |tried| self.tried(tried));
@@ -101,7 +101,7 @@ impl<D: BlockDevice> Connection<D> {
         }
     }
 
-    /// Runs a command that has to wait as a task of the reactor. The task continues even if the connection closes.
+    /// Starts a reactor task for a command that cannot complete at once. The task continues even if the connection closes.
     fn start(self: &Rc<Self>, mut task: Task<D>, data: BytesMut, change: Option<PathChange<D>>) {
         let (itt, received) = (task.tag(), self.received.get());
         let serial = self.next_serial.get();
@@ -155,7 +155,8 @@ impl<D: BlockDevice> Connection<D> {
         self.starting.set(false);
     }
 
-    /// Takes a running command that waits for space out of the command window, unless its tag has a new command by now.
+    /// Takes a running command that waits for pool space out of the command window, so that it does not block later commands.
+    /// Does nothing if the initiator has reused the tag `itt` for a new command.
     fn set_aside(&self, itt: u32, serial: u64) {
         let is_current = self.running.borrow().get(&itt) == Some(&serial);
         if is_current && self.machine.borrow().may_set_aside(itt) {

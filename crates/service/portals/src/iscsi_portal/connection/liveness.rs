@@ -1,5 +1,6 @@
-//! Whether the initiator still uses a connection: QEMU's pings, and the [challenges](crate::registry::challenge) of its other
-//! sessions.
+//! Checks whether the initiator still uses a connection. It watches for QEMU's regular pings, and sends the
+//! [challenges](crate::registry::challenge) that the initiator's other sessions ask for. A challenge is a ping; the session's
+//! commands are held back until the initiator answers it.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
@@ -15,8 +16,8 @@ use crate::registry::challenge::Delays;
 const TEST_UNIT_READY: u8 = 0;
 
 impl<D: BlockDevice> Connection<D> {
-    /// Updates the initiator's liveness after bytes have arrived: the time, any answer to a challenge, and whether it pings like
-    /// QEMU.
+    /// Call it after bytes have arrived. It records the time, any answer to a challenge, and whether the initiator's pings have
+    /// shown it to be QEMU.
     pub(super) fn note_liveness(&self) {
         self.note_answer();
         if let Some(session) = &*self.session.borrow() {
@@ -32,7 +33,8 @@ impl<D: BlockDevice> Connection<D> {
         }
     }
 
-    /// Challenges the initiator if a newer login has asked for that.
+    /// Challenges the initiator, if another of its sessions has asked for that: sends a ping, and holds this session's commands
+    /// back until the answer.
     pub(super) fn send_challenge(&self, session: &Session<D>) {
         let latest = session.entry.challenges.latest();
         if session.challenged.replace(latest) < latest {
@@ -52,7 +54,7 @@ impl<D: BlockDevice> Connection<D> {
         }
     }
 
-    /// Tells the newer sessions once the initiator has answered.
+    /// If the initiator has answered the challenge on this connection, wakes the other sessions that wait for that answer.
     fn note_answer(&self) {
         if self.is_awaited.get()
             && !self.machine.borrow().is_challenged()
@@ -67,7 +69,8 @@ impl<D: BlockDevice> Connection<D> {
         }
     }
 
-    /// Challenges the initiator if the next event is a write that it may have given up, and repeated through another server.
+    /// Holds the next command back until the initiator has answered a ping, if that command is a write that may be out of date.
+    /// The guest may have given the write up, and repeated it through another server.
     pub(super) fn hold_late_write(&self) {
         let may_be_late = self
             .session
@@ -96,8 +99,9 @@ impl<D: BlockDevice> Connection<D> {
         }
     }
 
-    /// Returns the ended tunnels that a write must wait for, if the guest has used another path before. It also challenges the
-    /// guest's sessions at other servers and adds them to the predecessors, because the guest may have given up their commands.
+    /// Prepares a write for the case that the guest has changed its path, and may have given up commands on the old one. Returns
+    /// the guest's ended tunnels, whose commands the write must wait for. If the guest has logged in or written at another server
+    /// since its last write here, its sessions there are challenged and added to `predecessors`.
     pub(super) fn path_change(
         &self,
         task: &logical_unit::Task<D>,
@@ -120,7 +124,8 @@ impl<D: BlockDevice> Connection<D> {
         path.ended_tunnels(task)
     }
 
-    /// Whether a command may have to wait for an older session. Drops the predecessors whose commands can no longer overtake it.
+    /// Whether a new command may have to wait for an older session. Forgets the older sessions that can no longer have a command
+    /// that lands after a new one.
     pub(super) fn has_predecessors(&self) -> bool {
         let mut predecessors = self.predecessors.borrow_mut();
         predecessors.retain(|predecessor| predecessor.may_overtake());

@@ -13,7 +13,8 @@ use crate::RefusedLogin;
 use crate::iscsi_portal::login;
 
 impl<D: BlockDevice> Connection<D> {
-    /// Records a login that the protocol's state machine refused by itself; [`login`](Self::login) records the others.
+    /// Records a login that the protocol's state machine refused without asking the service. [`login`](Self::login) records the
+    /// refusals of the service.
     pub(super) fn login_refused(&self, reason: &CloseReason) {
         let machine = self.machine.borrow();
         match reason {
