@@ -21,8 +21,8 @@ pub fn combined_name(job: &Job) -> Option<&str> {
     device_of(job).map(String::as_str).or(of_slab)
 }
 
-/// Whether jobs of this kind are all started at once by an operator's command. Their result may be asked for after they have
-/// ended.
+/// Whether one command of an operator starts all jobs of this kind for a device at once. The parts of such a combined job are
+/// remembered after they have ended, because the operator may still ask for the result.
 pub fn is_requested(kind: JobKind) -> bool {
     matches!(kind, JobKind::Replace | JobKind::Evacuate)
 }
@@ -45,7 +45,7 @@ impl CombinedJobs {
             .insert((device.to_owned(), kind), sizes.collect());
     }
 
-    /// The kinds of the combined jobs with this name, each with the IDs of all its parts. They may have ended.
+    /// The combined jobs with this name: for each, its kind and the job IDs of all its parts. Parts that have ended are included.
     pub fn parts_of(&self, name: &str) -> Vec<(JobKind, Vec<String>)> {
         let named = self.parts.iter().filter(|((own, _), _)| own == name);
         named
@@ -66,7 +66,8 @@ impl CombinedJobs {
             .retain(|key, _| is_requested(key.1) || groups.contains_key(key));
         let combined = groups.into_iter().map(|((name, kind), parts)| {
             let sizes = self.parts.entry((name.clone(), kind)).or_default();
-            // If no part is known, this is a new run: the daemon evacuates a failing disk without a call of `begin`.
+            // If none of the current parts was recorded, the recorded ones belong to an earlier run. This happens when the daemon
+            // evacuates a failing disk automatically, because it does not call `begin` then.
             if is_requested(kind) && parts.iter().all(|it| !sizes.contains_key(&it.id)) {
                 sizes.clear();
             }

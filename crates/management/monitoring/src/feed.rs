@@ -20,7 +20,7 @@ enum Item {
     Session(Box<Session>),
 }
 
-/// The feed for one audience: the provider, or one tenant. Its cursors reveal nothing about other feeds.
+/// The feed for one audience: the pool's operators, or one tenant. Its cursors reveal nothing about other feeds.
 #[derive(Debug)]
 pub struct Feed {
     id: Uuid,
@@ -65,8 +65,8 @@ impl Feed {
         }
     }
 
-    /// Applies `changes`. For each key prefix in `whole`, `changes` is the complete list, so other objects with that prefix are
-    /// removed.
+    /// Stores the objects in `changes`. `whole` lists key prefixes, such as `volume/`, for which `changes` has all objects. Any
+    /// other stored object with such a prefix is removed.
     pub fn apply(&mut self, changes: Overview, whole: &[&str]) {
         let volumes = changes
             .volumes
@@ -136,14 +136,14 @@ impl Feed {
 pub struct Pace(Option<Instant>);
 
 impl Pace {
-    /// The pause is this many times the duration of the work, so the work takes about 0.5% of the time at most.
+    /// The pause after a run is this many times as long as the run, so the work takes about 0.5% of the time at most.
     const SHARE: u32 = 200;
     /// The longest pause.
     const REST_MAX: Duration = Duration::from_secs(10);
-    /// This much of each run's duration is not counted, so shorter work runs at every call.
+    /// This much of each run's duration is not counted. So work that takes less time causes no pause, and runs at every call.
     const CHEAP: Duration = Duration::from_millis(5);
 
-    /// Runs `work` if the pause is over, or if `news` is set.
+    /// Runs `work` if the pause after its previous run is over, or if `news` forces a run. Returns `None` if it did not run.
     pub fn run<T>(&mut self, news: bool, work: impl FnOnce() -> T) -> Option<T> {
         let begun = Instant::now();
         (news || self.0.is_none_or(|due| due <= begun)).then(|| {

@@ -1,6 +1,6 @@
 //! The I/O of the last 24 hours, in memory.
 //!
-//! A volume or device takes at most 12 KiB, and only for the intervals in which it had I/O.
+//! The history of one volume or device needs at most 12 KiB. Only the intervals in which it had I/O use memory.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -37,7 +37,8 @@ fn counts(figures: &Figures) -> Counts<u64> {
     ]
 }
 
-/// The history of one volume or device. For each of [`SCALES`], it has the intervals that had I/O, each with its number.
+/// The history of one volume or device. For each of [`SCALES`], it has the intervals that had I/O: the interval's sequence
+/// number, and its counts.
 #[derive(Debug, Default)]
 struct Series {
     last: Counts<u64>,
@@ -85,7 +86,7 @@ fn add(sum: &mut Counts<f32>, more: &Counts<f32>) {
 
 #[derive(Debug, Default)]
 struct Kept {
-    /// How many periods have ended.
+    /// How many sampling periods ([`PERIOD`]) have ended since the history was created.
     samples: u32,
     /// The history of each volume and device, by UUID.
     series: HashMap<Uuid, Series>,
@@ -135,7 +136,8 @@ impl History {
             let Some(unit) = target.logical_unit(*number) else {
                 return false;
             };
-            // Check for users before reading the counters. If a user leaves in between, the volume is sampled once more.
+            // Check for users before reading the counters. If the last user leaves in between, the volume stays in `in_use` for
+            // one more sample, so that user's last I/O is not missed.
             let is_used = !unit.standings().is_empty();
             let mut figures = Figures::default();
             unit.usage()

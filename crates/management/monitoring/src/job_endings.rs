@@ -13,9 +13,9 @@ const REMEMBERED: usize = 1024;
 /// How a job ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// It has taken effect.
+    /// The job has completed.
     Done,
-    /// It was given up.
+    /// The job was cancelled.
     Cancelled,
     /// Its volume was deleted.
     VolumeDeleted,
@@ -59,7 +59,8 @@ impl Endings {
             .cloned()
     }
 
-    /// How the last job of a volume ended, of those that `choice` allows. The kinds that `job wait` prefers come first.
+    /// The most recently ended job of `volume` that `choice` allows. A job of a kind that
+    /// [`job wait` prefers](JobKind::is_awaited) is returned even if a job of another kind has ended later.
     pub fn last_of(&self, volume: &str, choice: JobChoice<'_>) -> Option<Ended> {
         let endings = self.lock();
         let found = endings.iter().rev().filter(|ended| {

@@ -32,7 +32,8 @@ const KINDS: [&str; 7] = [
 pub fn finished_jobs(log: &EventLog) -> io::Result<Vec<Job>> {
     let mut query = Query::default();
     query.selection.filter.kinds = KINDS.map(str::to_owned).into();
-    // A job has two events, and thousands may have been started together.
+    // Read many more events than jobs are listed. Each job has a start and an end event, and thousands of jobs may have been
+    // started together.
     query.selection.last = Some(10 * LISTED);
     log.settle();
     let mut history = History::default();
@@ -52,7 +53,7 @@ struct Start {
 
 #[derive(Default)]
 struct History {
-    /// The log has no IDs of jobs, so a start is found by volume and kind.
+    /// The jobs that have started and not ended. The log has no job IDs, so an end is matched to its start by volume and kind.
     started: BTreeMap<(String, JobKind), Start>,
     finished: Vec<Job>,
 }

@@ -30,7 +30,7 @@ pub struct Sample {
 pub struct VolumeUsage {
     /// Its name.
     pub name: String,
-    /// For how long its own rate limits have held commands back.
+    /// For how long the volume's own rate limits have held commands back, in total.
     pub limited: Duration,
     /// The counters of each initiator, from [`logical_unit::LogicalUnit::usage`].
     pub by: BTreeMap<Option<Arc<str>>, Usage>,

@@ -1,6 +1,7 @@
 //! One message for one cause: the consequences of a failed device, server or witness are reported with it.
 //!
-//! Unlike in the incidents of `health`, a problem stays in the same group for as long as it lasts, so nothing is sent twice.
+//! `health` groups problems into incidents again at each check. Here, a problem stays in the same group for as long as it lasts,
+//! so no problem is sent twice.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +26,8 @@ const SEPARATE_MAX: usize = 5;
 /// [`RECOVERY`].
 const MAINTENANCE: SignedDuration = SignedDuration::from_mins(15);
 
-/// Whether a warning with this cause is to be expected in a maintenance of `computer`.
+/// Whether the warning `id` is to be expected while `computer` is in maintenance. `cause` is the ID of the problem that it
+/// follows from, if there is one.
 fn is_planned(id: &str, cause: Option<&String>, computer: &str) -> bool {
     let is_about_it = |id: &str| {
         let (kind, name) = kind_and_object(id);
@@ -38,7 +40,8 @@ fn is_planned(id: &str, cause: Option<&String>, computer: &str) -> bool {
         ];
         name == computer && kinds.contains(&kind)
     };
-    // A standby cannot take over while another computer is away.
+    // These kinds of warnings follow from any computer's absence. For example, a standby cannot take over while another computer
+    // is away.
     let effects = [
         "head",
         "head-standby",
@@ -81,8 +84,8 @@ impl Causes {
         }
     }
 
-    /// Returns the problems to report, one for each group. `volumes` must include the volumes that have a problem. It is read
-    /// only if a device has a problem too.
+    /// Returns the problems to report, one for each group. `volumes` must include the volumes that have a problem. `volumes` is
+    /// used only if a device has a problem too.
     pub fn group(&mut self, health: &Health, volumes: &[Volume], now: Timestamp) -> Vec<Problem> {
         let (problems, incidents) = (&health.problems, health.causes());
         let is_cause =
@@ -117,7 +120,8 @@ impl Causes {
         };
         let incident_of = |problem: &Problem| {
             let cause = failures.get(incidents.get(&problem.id)?.as_str())?;
-            // A grouped message names only the affected volumes, so any other critical problem needs its own message.
+            // A grouped message lists the affected volumes, but no other effects. So a critical problem that is not about a
+            // volume needs its own message.
             let belongs = is_volume_effect(&problem.id)
                 || (problem.level < Level::Critical
                     && problem.since.duration_since(cause.since) <= SAME_TIME);
@@ -196,7 +200,7 @@ impl Causes {
             all.insert(id, with_effects(cause, &effects));
         }
         for (kind, members) in kinds {
-            // Health lists the worst first.
+            // `health.problems` is sorted with the worst first, so the first member is the worst.
             let Some((worst, others)) = members.split_first() else {
                 continue;
             };

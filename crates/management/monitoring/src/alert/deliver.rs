@@ -244,7 +244,8 @@ fn post(alert: &Alert, url: &str, body: Body) -> Result<(), Undelivered> {
     let mut said = Vec::new();
     // The status is the reason even if the rest of the answer is cut off.
     let _ = (answer.body_mut().as_reader().take(ANSWER_READ_BYTES)).read_to_end(&mut said);
-    // Receivers quote the request, so secrets are hidden before the text is cut.
+    // A receiver's answer may quote the request, with its secrets. Hide them before the text is shortened, because a secret that
+    // is cut in two would not be recognized.
     let said = alert.hide_secrets(&String::from_utf8_lossy(&said));
     let said = said.split_whitespace().collect::<Vec<_>>().join(" ");
     let said: String = said.chars().take(ANSWER_SHOWN_CHARACTERS).collect();

@@ -12,7 +12,8 @@ use jiff::Timestamp;
 
 use super::Alerts;
 
-/// A batch of events ends after a pause of the first duration, or once it has lasted for the second duration.
+/// Fence events are collected into one batch until none has arrived for the first duration, or until the batch is as old as the
+/// second duration.
 const COLLECT: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 
 /// Makes `alerts` report the fences that `log` records.
@@ -32,7 +33,7 @@ pub fn report(alerts: &Arc<Alerts>, log: &EventLog) -> Result<(), Failure> {
             _ => false,
         };
         if is_fence {
-            // The thread ends only with the daemon.
+            // Sending fails only if the collecting thread has ended, and that happens only when the daemon stops.
             let _ = send.send(event.clone());
         }
     });

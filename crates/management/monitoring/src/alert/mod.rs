@@ -1,4 +1,5 @@
-//! Alerts: one message when a problem begins, one when it is over, and optionally heartbeats and fences.
+//! Alerts send one message when a problem begins, and one when it is over. Optionally they also send heartbeats, and report
+//! fences.
 //!
 //! [`Alert::follow`] compares the problems with those that were reported, and queues the differences. [`Alerts`] keeps the queues
 //! on disk and delivers them, so that neither a restart nor a receiver that is down loses a message. Each alert has its own
@@ -68,7 +69,7 @@ pub struct Alerts {
 #[derive(Default)]
 struct State {
     alerts: BTreeMap<String, Alert>,
-    /// The number of the newest alert.
+    /// The serial number of the most recently added alert. Each alert's thread finds its alert by such a number.
     number: u64,
     causes: Causes,
     /// The problems at the last check of health, grouped by cause.
@@ -112,7 +113,7 @@ impl Alerts {
         Ok(this)
     }
 
-    /// All alerts by name, with their secrets: see [`Alert::shown`].
+    /// All alerts, sorted by name. They include their secrets, so use [`Alert::shown`] to display one.
     pub fn list(&self) -> Vec<Alert> {
         self.state.lock().alerts.values().cloned().collect()
     }
@@ -182,7 +183,8 @@ impl Alerts {
         self.follow_with(health, &[]);
     }
 
-    /// Reports what has changed in `health`. `volumes` include those that have problems, and show which device causes them.
+    /// Reports what has changed in `health`. `volumes` must include the volumes that have problems. They are used to find the
+    /// device that causes each volume's problem.
     pub fn follow_with(&self, health: &Health, volumes: &[Volume]) {
         let now = Timestamp::now();
         let mut state = self.state.lock();
@@ -192,8 +194,9 @@ impl Alerts {
         state.problems = problems;
     }
 
-    /// Reports that the daemon cannot start, unless an earlier start has reported it. The first check of health ends the problem.
-    /// Returns when each alert has delivered its queue or failed, because the process ends next.
+    /// Reports that the daemon cannot start, unless an earlier attempt to start has reported that. The problem counts as over at
+    /// the first health check after a successful start. The process ends after this call, so the call waits, for a limited time,
+    /// until each alert has delivered its queue or has failed to.
     pub fn not_started(&self, failure: &Failure) {
         let problem = Problem {
             id: NOT_STARTED.to_owned(),

@@ -78,7 +78,7 @@ fn receiver(refuses: usize) -> (String, mpsc::Receiver<Value>) {
     std::thread::spawn(move || {
         for (number, stream) in listener.incoming().enumerate() {
             let mut reader = BufReader::new(stream.unwrap());
-            // A probe sends nothing.
+            // Skip a connection without data. It comes from the check that the webhook's port accepts connections.
             if reader.fill_buf().unwrap().is_empty() {
                 continue;
             }
@@ -338,7 +338,8 @@ fn alertmanager_is_told_by_its_own_rules() {
         assert!(posted(over, &alert, back)[0].ends_with("over"));
     }
     assert_eq!(alert.queue.len(), 2);
-    // After a failover, another server reports the problem as a separate Alertmanager alert, so this server ends its own.
+    // After a failover, the new active server reports the problem, and Alertmanager sees that as a separate alert. So this server
+    // must end the alert that it has sent.
     alert.follow(&health(&[("x", Warning)]).problems, now);
     assert!(alert.forget(now) && !alert.forget(now));
     assert_eq!(queued(&alert)[2..], ["+x WARNING", "-x"]);

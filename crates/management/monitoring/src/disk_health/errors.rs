@@ -14,7 +14,7 @@ use super::latency::Window;
 /// A device is evacuated only if it has damaged at least this many blocks of 4 KiB.
 const DAMAGED_BLOCKS: u64 = 100;
 
-/// The kind of the pool's document with the [`Records`]. An older version leaves it alone.
+/// The type of the document in the pool's configuration that stores the [`Records`]. Older versions keep that document unchanged.
 pub const DOCUMENT: DocumentKind<Records> =
     DocumentKind::new(DOCUMENT_NAME).removed_when(Records::is_empty);
 /// The name of that document.
@@ -115,7 +115,8 @@ impl Record {
         }
     }
 
-    /// Lowers each accepted value to the present one. Otherwise defects that have healed would hide as many new ones.
+    /// Lowers each SMART value that an operator has accepted to the disk's present value, if that is lower. Otherwise, after a
+    /// count has fallen, new defects would cause no warning until they exceeded the old count.
     #[must_use]
     pub fn lowered(mut self, disks: &[PhysicalDisk]) -> Self {
         for disk in disks {
@@ -142,8 +143,8 @@ impl Record {
 pub enum Evacuation {
     /// It evacuates the device.
     Start,
-    /// It does nothing, because other devices damage data too. The cause is then likely something that they share, and copying
-    /// would spread the damage.
+    /// It does nothing, because other devices damage data too. The cause is then likely a part that the devices share, and
+    /// copying would spread the damage.
     SeveralDevices,
 }
 
@@ -239,7 +240,8 @@ impl DeviceLog {
             .unwrap_or_default();
     }
 
-    /// Whether [`DeviceLog::evacuations`] can have anything to do.
+    /// Whether any device has damaged at least `DAMAGED_BLOCKS` blocks, and has not been evacuated. If not,
+    /// [`DeviceLog::evacuations`] returns nothing.
     pub fn has_suspects(&self) -> bool {
         self.records
             .values()
@@ -311,7 +313,7 @@ mod tests {
     }
 
     proptest! {
-        /// The oracle adds the errors up as they happen.
+        /// Compares the log's count with a plain sum of the errors, across failovers, reopened devices and cleared errors.
         #[test]
         fn each_error_counts_once(steps in prop::collection::vec((0..8_u8, 0..5_u64), 0..60)) {
             let (mut log, mut errors, mut reads, mut expected) = (DeviceLog::default(), 0, 0, 0);

@@ -6,7 +6,7 @@ use super::errors::{Defects, Record};
 
 /// An SSD counts as worn when it has used this much of its rated endurance.
 const WORN_PERCENT: u64 = 90;
-/// A cable counts as bad after this many errors. A good one can have a few, for example when a neighbour is plugged in.
+/// A cable counts as bad after this many errors. A good one can have a few, for example when a neighbouring disk is plugged in.
 const CABLE_ERRORS: u64 = 10;
 
 /// The symptoms of a device, the worst first and at most one of each kind. `held` says why automatic repair does not evacuate it.

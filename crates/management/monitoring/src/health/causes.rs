@@ -7,7 +7,7 @@ use api::health::incident::{Causes, is_device_fault, is_volume_effect, kind_and_
 use api::model::{Computer, ComputerRole, RiskCause, ServerCause, ServerStatus, Volume};
 use jiff::SignedDuration;
 
-/// An effect may be noticed this long before its cause. A problem that is older than that has another cause.
+/// An effect may be noticed this long before its cause. A problem that began even earlier is not attributed to that cause.
 const NOTICED_EARLIER: SignedDuration = SignedDuration::from_secs(15);
 
 /// The kinds of pool-wide problems that the loss of any computer or device can cause.
@@ -159,8 +159,8 @@ pub fn causes(
     causes
 }
 
-/// The computers that the active server cannot reach if the link of computer `name` is bad. That is `name` itself, or all other
-/// computers if `name` is the active server.
+/// The computers that the active server cannot reach if the link of computer `name` is bad: only `name`, or all other computers
+/// if `name` is the active server.
 pub(super) fn behind_link_of<'a>(
     name: &str,
     computers: &'a [Computer],
@@ -171,8 +171,8 @@ pub(super) fn behind_link_of<'a>(
         .filter(move |it| (it.name == name) != is_active)
 }
 
-/// Whether `computer` is a witness whose file, in its state directory, is faulty or unusable for a standby. While the pool
-/// commits nothing, only the standby's proof that it could take over reveals the fault.
+/// Whether `computer` is a witness whose device, a file in its state directory, has a fault or is unusable for a standby. The
+/// standbys' reports are checked too, because the active server does not notice the fault while the pool commits nothing.
 fn has_sick_witness_file(
     computer: Option<&Computer>,
     problems: &[Problem],

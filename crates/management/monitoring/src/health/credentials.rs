@@ -13,13 +13,13 @@ pub struct CredentialFacts {
     pub receivers: Vec<Receiver>,
     /// The tokens that should be replaced.
     pub expiring: Vec<host::token::Expiring>,
-    /// The files that could not be used.
+    /// The state files of alerts and credentials that could not be used.
     pub damaged: Vec<Damaged>,
-    /// Since when and why the files cannot be written.
+    /// Since when and why the state files of alerts and credentials cannot be written.
     pub unsaved: Option<(Timestamp, String)>,
     /// Since when and why this server's credentials differ from the pool's.
     pub unshared: Option<(Timestamp, String)>,
-    /// Since when the pool has a document that this version does not understand.
+    /// Since when the pool's credentials are stored in a newer format, which this version cannot read.
     pub unreadable: Option<Timestamp>,
 }
 

@@ -37,7 +37,8 @@ impl Differences {
         }
     }
 
-    /// Records the result of a comparison. One that skipped a part of the volume does not clear an earlier difference.
+    /// Records the result of a volume's verification. A verification that skipped a part of the volume does not clear an earlier
+    /// difference.
     pub fn note(&mut self, volume: Uuid, lun: u16, found: &Verified) {
         // Damaged blocks are not counted here. They are reported as a separate problem, which ends as soon as they are
         // overwritten.

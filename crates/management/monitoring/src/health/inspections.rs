@@ -1,4 +1,4 @@
-//! Health must answer while the pool hangs.
+//! Lets the health check answer even while the pool hangs.
 //!
 //! Inspecting the pool takes its locks, and a change that waits for frozen devices holds those locks. So a dedicated thread
 //! inspects the pool, and callers wait for its result only for a limited time.

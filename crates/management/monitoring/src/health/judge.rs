@@ -42,7 +42,7 @@ use super::Step;
 const NEWS: SignedDuration = SignedDuration::from_hours(1);
 /// The grace period of fence problems: how long a fence may take until it is proven complete.
 const FENCE: Duration = Duration::from_secs(30);
-/// The grace time of a problem that usually ends without an operator.
+/// The grace period of a problem that usually ends without an operator.
 const PASSING: Duration = Duration::from_secs(60);
 
 /// The input of [`judge`]: the state of the pool, its servers and this daemon.
@@ -60,17 +60,18 @@ pub struct Facts {
     pub devices: Vec<Device>,
     /// Its volumes. Those that [have nothing to report](is_well) may be left out.
     pub volumes: Vec<Volume>,
-    /// The jobs in progress that are not the `job` of one of those volumes.
+    /// The jobs in progress, except those that are the `job` of an entry in `volumes`.
     pub more_jobs: Vec<api::model::Job>,
     /// The errors that checksums have found, and the memory that checksums use. `None` in a tenant's view.
     pub checksums: Option<ChecksumFigures>,
-    /// The data that counts against the pool's dirty limit. `None` in a tenant's view.
+    /// The bytes that the region logs mark as dirty, and that count against the pool's limit for them. `None` in a tenant's view.
     pub dirty_bytes: Option<u64>,
-    /// Guests whose registrations do not outlast a reconnect.
+    /// QEMU guests that lose their registration when they reconnect.
     pub qemu_registrants: Vec<guests::QemuRegistrant>,
     /// Values of `serve --advertise` that match no portal.
     pub advertised_in_vain: Vec<String>,
-    /// Grants whose initiator looks like a prefix pattern, but that match only that exact name.
+    /// Grants that an older version stored for an initiator name that now looks like a prefix pattern. They match only that exact
+    /// name.
     pub literal_grants: Vec<LiteralGrant>,
     /// Volumes with too few copies of their keys.
     pub keys_shortage: Option<KeysShortage>,
@@ -104,7 +105,7 @@ pub struct Facts {
     pub without_http: Option<String>,
     /// This server's problems with HTTPS or the agent port under the pool's own CA.
     pub https_problems: Vec<String>,
-    /// The time of the latest logged event, if that lies in the future.
+    /// The time of the latest event in the event log, if that time lies in the future.
     pub event_ahead: Option<Timestamp>,
     /// The last time that the clock was set since the daemon started.
     pub clock_set: Option<Step>,
@@ -536,7 +537,8 @@ fn volume(volume: &Volume) -> Option<Finding> {
                     advice::command!("keys {}", name)
                 )),
         ),
-        // The cause is the volume's origin snapshot or its zeroing, which `snapshots::of_volume` reports with its own advice.
+        // If the volume fails because of its origin snapshot or its zeroing, report nothing here. `snapshots::of_volume` reports
+        // those causes, with their own advice.
         VolumeHealth::Failed if volume.origin.as_ref().is_some_and(|origin| origin.trouble == volume.reason) => None,
         VolumeHealth::Failed if volume.zeroing.as_ref().is_some_and(|zeroing| zeroing.trouble == volume.reason) => None,
         VolumeHealth::Failed if volume.thin => Some(

@@ -9,8 +9,8 @@ const STEP: Duration = Duration::from_secs(10);
 const WINDOWS: [Duration; 2] = [Duration::from_secs(300), Duration::from_secs(3600)];
 /// No prediction is made beyond this many seconds.
 const HORIZON_S: u64 = 365 * 86_400;
-/// The horizon while the samples do not span the short window yet. The first writes to a new volume say little about the next
-/// hours.
+/// Replaces [`HORIZON_S`] while the samples span less than the shorter of [`WINDOWS`]. The first writes to a new volume say
+/// little about the next hours.
 const EARLY_HORIZON_S: u64 = 1800;
 
 /// Samples of the used space over the last hour: the time, and the bytes in use.
@@ -32,8 +32,8 @@ impl Growth {
         self.samples.retain(|(at, _)| now <= *at + WINDOWS[1]);
     }
 
-    /// In how many seconds `free_bytes` will be used up, at the faster rate of the two windows. `None` if the used space does not
-    /// grow, or if that time is beyond the horizon.
+    /// In how many seconds `free_bytes` will be used up. The growth rate is measured over both [`WINDOWS`], and the faster rate
+    /// counts. `None` if the used space does not grow, or if the result exceeds [`HORIZON_S`] (at first, [`EARLY_HORIZON_S`]).
     pub(super) fn full_in_s(&self, now: Duration, used_bytes: u64, free_bytes: u64) -> Option<u64> {
         let horizon_s = match now >= self.samples.front()?.0 + WINDOWS[0] {
             true => HORIZON_S,

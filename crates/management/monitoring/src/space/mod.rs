@@ -1,4 +1,4 @@
-//! Follows the space of thin volumes: which groups are low or full, and when they will be full. It reads no clock.
+//! Tracks the space of thin volumes: which thin groups are low on space or full, and when they will be full. It reads no clock.
 
 mod growth;
 
@@ -15,7 +15,7 @@ use volume_manager::pool::{GroupSpace, SpaceReport};
 
 use growth::Growth;
 
-/// A group stays low until its usage is this many percentage points below the threshold.
+/// A thin group that is low on space keeps that level until its usage is this many percentage points below the warning threshold.
 const HYSTERESIS_PERCENT: u8 = 2;
 /// Enough free space for any write: the longest write, plus the keys and the log of a new slab.
 const ROOM_FOR_A_WRITE_BYTES: u64 = 36 << 20;
@@ -28,9 +28,9 @@ struct Known {
     was_blocked: bool,
 }
 
-/// Whether a group has too little space for writes. A write needs space for all of its chunks, so a full group may have some
-/// left. After a write was blocked, the group stays full until clearly more is free, because a guest that was paused writes no
-/// more and would not be blocked again.
+/// Whether a thin group has too little space for writes. A write needs space for all of its chunks, so a full group may have some
+/// left. After a write was blocked, the group stays full until a quarter of its size is free, or [`ROOM_FOR_A_WRITE_BYTES`] if
+/// that is less. The absence of further blocked writes proves nothing, because the guest may have been paused.
 fn is_full(group: &GroupSpace, was_blocked: bool) -> bool {
     // The required free space scales with the group's size, so that a small group can recover.
     let share_bytes = group.size_bytes / if was_blocked { 4 } else { 100 };
@@ -47,9 +47,10 @@ pub struct SpaceWatch {
     with_jobs: Vec<Uuid>,
 }
 
-/// The thin data that must be stored on a group's devices, in bytes for each of the group's copies. That is the group's own data,
-/// and that of the groups that are restricted to its devices. Unlike the free space, this figure does not jump when a device, a
-/// slab or a thick volume is added. A group with a job is left out, because the chunks that a job moves are not growth.
+/// The figure by which a thin group's growth is measured: the thin data that must be stored on the group's devices, in bytes,
+/// divided by the group's number of copies. It covers the group's own data, and that of the groups that can use only those
+/// devices. Unlike the free space, this figure does not jump when a device, a slab or a thick volume is added. A group with a job
+/// is left out, because the chunks that a job moves are not growth.
 fn competing_bytes(group: &GroupSpace, all: &[GroupSpace]) -> u64 {
     let competes = |other: &&GroupSpace| {
         group.on.is_empty()
@@ -88,7 +89,7 @@ impl SpaceWatch {
         self.full_devices = names;
     }
 
-    /// Why I/O to the volumes of a group fails, whatever its level.
+    /// Why I/O to the volumes of a thin group fails, if the cause is something other than the group's own lack of space.
     fn trouble(&self, group: &GroupSpace) -> Option<String> {
         if !group.unusable_slabs.is_empty() {
             let slabs = first_few(group.unusable_slabs.iter().map(String::as_str));
@@ -102,13 +103,15 @@ impl SpaceWatch {
         Some(format!("the file system of {full} is full"))
     }
 
-    /// Describes a report that was made at `now`. Also returns an event for each group whose level has changed.
+    /// Converts a space report that was made at `now` to its API form, with each group's level and forecast. Also returns an
+    /// event for each group whose level has changed.
     pub fn note(&mut self, report: &SpaceReport, now: Duration) -> (PoolSpace, Vec<SpaceEvent>) {
         let mut before = std::mem::take(&mut self.groups);
         let is_same_threshold =
             std::mem::replace(&mut self.warn_at_percent, report.warn_at_percent)
                 == report.warn_at_percent;
-        // A slab counts as full until its table is read, which would look like growth.
+        // A slab counts as full until its table was read. Take no growth sample meanwhile, because the jump would look like
+        // growth.
         let is_exact =
             report.unusable_slabs.is_empty() && !report.groups.iter().any(|group| group.is_loading);
         let with_jobs = Vec::from_iter(

@@ -1,4 +1,5 @@
-//! Problems of alerts and credentials: a receiver that is down, a damaged file, a change that the pool lacks.
+//! Problems of alerts and credentials, such as a receiver that is down, a damaged file, or credentials that differ from the
+//! pool's.
 
 use std::time::Duration;
 

@@ -18,7 +18,7 @@ pub struct ChecksumFigures {
     pub memory: MemoryUse,
 }
 
-/// The state of a volume includes that of its stores and slabs, so those have no findings of their own.
+/// The checksum findings of a volume. Stores and slabs get none, because their damage is reported for the volumes that use them.
 pub(super) fn findings(volume: &Volume) -> impl Iterator<Item = Finding> + use<> {
     let name = &volume.name;
     let is_hidden = volume.store_of.is_some() || StoreKind::slab_in_name(name).is_some();

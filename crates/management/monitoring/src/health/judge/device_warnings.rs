@@ -37,7 +37,8 @@ pub(super) fn findings(device: &Device) -> Vec<Finding> {
         _ => {}
     }
     found.extend((!risks.is_empty()).then(|| one("device-risk", &risks.join("; "))));
-    // A device that is out of use has its own problem, and what is known about its disks is old.
+    // Skip the symptoms of a failed or missing device. It is reported by another finding, and the data about its disks is out of
+    // date.
     if !matches!(device.state, DeviceStatus::Failed | DeviceStatus::Missing)
         && let Some(worst) = device.symptoms.first()
     {

@@ -8,7 +8,8 @@ use super::{Finding, Level};
 
 /// A command of this age is stuck. Guests begin their error recovery at 30 s, and health is judged every 5 s.
 pub const STUCK_AFTER: Duration = Duration::from_secs(20);
-/// QEMU 11 moves a key within this time during a live migration.
+/// The grace period for a registration whose session is gone. During a live migration, QEMU 11 moves the registration to its new
+/// session within this time.
 const HANDOVER: Duration = Duration::from_secs(10);
 
 /// The commands of one volume that have not ended for [`STUCK_AFTER`].
@@ -22,7 +23,7 @@ pub struct StuckIo {
     pub initiators: Vec<String>,
 }
 
-/// A guest that uses QEMU's initiator on a volume where each session is a registrant.
+/// A guest that uses QEMU's initiator on a volume where a registration belongs to one session, and so is lost at a reconnect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QemuRegistrant {
     /// The volume.

@@ -7,7 +7,8 @@ use api::model::{Job, JobKind, JobStatus, Volume};
 
 use super::{Facts, Finding, of_volume};
 
-/// A move may stall this long, for example while space is being freed.
+/// The grace period for a stalled job that moves or copies a volume. Such a job may stall briefly, for example while space is
+/// being freed.
 const BRIEF_STALL: Duration = Duration::from_secs(10);
 
 /// Changes the advice for a dead device that is being replaced already.

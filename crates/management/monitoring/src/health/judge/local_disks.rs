@@ -35,7 +35,7 @@ fn bad_links(computers: &[Computer]) -> Vec<Finding> {
     let finding = |name: &str, what| {
         Finding::new("link-bad", name, Level::Warning, what).advise(check_cable(name))
     };
-    // A link that loses half of its packets may count as down.
+    // Count the computers with a link that is down too, because a link that loses half of its packets may be reported as down.
     if let Some(active) = common_end(computers, |it| loses_packets(it) || !down(it).is_empty())
         && computers.iter().any(loses_packets)
     {
@@ -63,7 +63,7 @@ fn bad_links(computers: &[Computer]) -> Vec<Finding> {
     bad.collect()
 }
 
-/// Links that do not work, to computers that answer on another one.
+/// Reports the links that are down, of computers that still answer on another link.
 fn dead_links(computers: &[Computer]) -> Vec<Finding> {
     let finding = |name: &str, what| Finding::new("machine-link", name, Level::Warning, what);
     let dead = computers.iter().filter(|it| !down(it).is_empty());
@@ -83,8 +83,8 @@ fn dead_links(computers: &[Computer]) -> Vec<Finding> {
     each.collect()
 }
 
-/// Replaces the advice for the computers and disks behind a bad link with the advice for that link. Their own advice would point
-/// at the wrong part.
+/// Changes the findings about computers and disks that are unreachable because of a bad link: they get the advice for that link.
+/// Their own advice would send the operator to the wrong component.
 pub(super) fn advise_behind_bad_links(found: &mut [Finding], facts: &Facts) {
     let computers = &facts.computers;
     let is_cut_off = |name: &str| {

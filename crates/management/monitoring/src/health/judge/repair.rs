@@ -41,7 +41,7 @@ fn findings(repair: &Repair, now: Timestamp) -> Vec<Finding> {
     found
 }
 
-/// The finding for the volumes that are in one state, if that needs an operator.
+/// The finding for `volumes`, whose automatic repairs are all in `state`. `None` if that state needs no action of an operator.
 fn held_up(repair: &Repair, state: State, volumes: &[&VolumeRepair]) -> Option<Finding> {
     let VolumeRepair { volume, reason, .. } = volumes.first()?;
     let replace = "'ringfence device add NEW PATH', then 'ringfence device replace OLD NEW'";
@@ -94,7 +94,8 @@ fn held_up(repair: &Repair, state: State, volumes: &[&VolumeRepair]) -> Option<F
 mod tests {
     use super::*;
 
-    /// The ids of the findings for a pool that was suspended so many hours ago, with volumes in these states.
+    /// The IDs of the findings for a pool whose automatic repair was suspended `suspended_hours` ago. `volumes` has the repair
+    /// state of each volume.
     fn ids(state: RepairMode, suspended_hours: Option<i64>, volumes: &[State]) -> Vec<String> {
         let now: Timestamp = "2026-12-01T12:00:00Z".parse().unwrap();
         let volumes = volumes.iter().map(|state| VolumeRepair {

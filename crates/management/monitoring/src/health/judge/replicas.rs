@@ -10,8 +10,8 @@ use super::Finding;
 
 /// The grace period for a switch of a replica group between sites.
 const SWITCH_GRACE: Duration = Duration::from_secs(30);
-/// The grace period for failing transfers. They need their own finding, because a group with a long period would be reported as
-/// late only after days.
+/// The grace period for a replica group that fails to send its recovery points. That failure needs its own finding, because a
+/// group that is sent only rarely would be reported as late only after days.
 const FAILURE_GRACE: Duration = Duration::from_secs(15 * 60);
 
 pub(super) fn of_sites(failure: &str) -> Finding {

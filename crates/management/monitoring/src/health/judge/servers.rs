@@ -59,8 +59,8 @@ pub(super) fn sharing(sharing: &Sharing) -> Vec<Finding> {
 
 pub(super) fn servers(facts: &Facts) -> Vec<Finding> {
     let (servers, computers) = (&facts.servers, &facts.computers);
-    // The active server's firewall blocks only incoming connections. So if it cannot reach the other server's disks either, the
-    // fault is in the network.
+    // Whether a disk of the server `name` is missing. If that server's reports do not arrive, this tells a network fault from a
+    // firewall on the active server. The firewall would block only incoming connections, not those to the other server's disks.
     let has_cut_off_disk = |name: &str| {
         let mut own = facts
             .devices
@@ -68,7 +68,8 @@ pub(super) fn servers(facts: &Facts) -> Vec<Finding> {
             .filter(|it| it.server.as_deref() == Some(name));
         own.any(|it| it.state == DeviceStatus::Missing)
     };
-    // In a pool of local disks, the findings about its computers already say more exactly why no server would take over.
+    // Warn of the lack of a standby only in a pool of shared disks. In a pool of local disks, the findings about its computers
+    // already say more exactly why no server would take over.
     let needs_standby = computers.len() < 2;
     let answers = |name: &str| {
         let mut online = computers
@@ -78,7 +79,7 @@ pub(super) fn servers(facts: &Facts) -> Vec<Finding> {
     };
     let active = servers.iter().find(|it| it.serving);
     let active = active.map_or("the active server", |it| &it.name);
-    // Right after a takeover, the other servers have had no time to report yet.
+    // A server that has not reported yet gets a grace period, because right after a takeover it has had no time to report.
     let grace = |server: &ServerStatus| match server.seen_ms {
         None => VALID,
         Some(_) => Duration::ZERO,

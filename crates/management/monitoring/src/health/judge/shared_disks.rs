@@ -1,4 +1,4 @@
-//! Copies that are placed badly: two on one physical disk, or one across two servers.
+//! Copies that are placed badly: two copies on one physical disk, or one copy that is spread over the disks of two servers.
 
 use api::health::Level;
 use api::names::first_few;

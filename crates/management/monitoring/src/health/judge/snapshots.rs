@@ -16,7 +16,7 @@ use super::Finding;
 const AT_RISK: &str = "snapshots-at-risk";
 const WITHOUT_ORIGIN: &str = "origin-unavailable";
 const NOT_ZEROED: &str = "zeroing-stalled";
-/// How long a schedule may be late. It is late for a moment after each start of the daemon.
+/// The grace period for a snapshot schedule that is late. A schedule is late for a moment after each start of the daemon.
 const LATE: Duration = Duration::from_secs(30);
 
 /// Reports a store that cannot be used. That is critical for every kind of store except the checksums', which guests do not need.
@@ -50,7 +50,8 @@ pub(super) fn once_each(findings: impl Iterator<Item = Finding>) -> impl Iterato
     })
 }
 
-/// The finding for a store whose table or map could not be duplicated.
+/// The finding for a store whose metadata (its table or map) has no second copy on each device, because that copy could not be
+/// written.
 pub fn single_map(store: &str, reason: &str) -> Finding {
     let what = format!(
         "the map in {store} is stored only once on each of its devices, and has no duplicate for a bad sector ({reason})"

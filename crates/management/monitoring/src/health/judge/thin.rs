@@ -9,8 +9,8 @@ use api::time::rough_seconds_text;
 
 use super::Finding;
 
-/// A shortage is reported for the whole pool only if the pool's usage is within this many percentage points of the threshold. The
-/// margin allows for the space that thin volumes leave free for keys.
+/// If all thin groups are short of space, one finding for the whole pool replaces theirs. That requires the pool's usage to be at
+/// most this many percentage points below the threshold. The margin allows for the space that thin volumes leave free for keys.
 const NEAR_PERCENT: u64 = 5;
 
 const FREE_SPACE: &str = "delete volumes or snapshots, or run fstrim in the guests; 'ringfence pool space' shows what takes the space";
@@ -89,8 +89,8 @@ fn of_pool(space: &PoolSpace, is_full: bool) -> Finding {
         );
         Finding::new("thin-full", "", Level::Critical, what)
     } else {
-        // Report the figures of the fullest group, to which the threshold applies. The pool's figures include space that thin
-        // volumes cannot use.
+        // Report the figures of the thin group with the least free space, because the warning threshold applies to groups. The
+        // pool's own figures include space that thin volumes cannot use.
         let low = space
             .groups
             .iter()

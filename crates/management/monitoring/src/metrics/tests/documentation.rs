@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::{Duration, Metrics, MetricsFormat, metrics, model};
 
-/// Metrics in which every family has a value. A family without one is left out.
+/// Metrics in which every family has a value. That is needed because a family without a value would be missing from the output.
 fn complete() -> Metrics {
     let time = "2026-12-01T12:00:00Z";
     let mut metrics = metrics();
