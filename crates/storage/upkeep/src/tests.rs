@@ -1,4 +1,5 @@
-//! The keeper on simulated disks, with clients whose data is known.
+//! Tests of the keeper on simulated disks. This module has their helpers, and a client that checks each read against a model of
+//! its writes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -97,7 +98,7 @@ pub(super) fn watch(pool: &TestPool) -> Arc<EventList> {
     events
 }
 
-/// Starts the keeper beside the test.
+/// Starts the pool's keeper as a background task.
 pub(super) fn keep(pool: &TestPool) -> block::simulation::Task<()> {
     let pool = pool.clone();
     spawn(async move { crate::keep(&pool).await })
@@ -173,7 +174,8 @@ struct Sector {
     acknowledged: u64,
     /// The numbers of the writes that have failed or have no answer yet.
     maybe: Vec<u64>,
-    /// The values that a power cut may leave, as (order, number): the last durable write, and all writes acknowledged since.
+    /// The values that a power cut may leave: the last durable write, and all writes acknowledged since. Each pair has the
+    /// write's position in the sequence of all operations, and the number that it wrote.
     since: Vec<(u64, u64)>,
 }
 
@@ -210,7 +212,8 @@ impl Model {
         self.unflushed.insert(block);
     }
 
-    /// Checks that a read has returned an allowed number. Later reads must return the same number.
+    /// Checks that a read of `block` has returned a `number` that the model allows. From then on, the model allows only that
+    /// number until the next write.
     fn saw(&mut self, block: usize, number: u64) {
         let order = self.order();
         let cell = &self.cells[block];
@@ -231,7 +234,8 @@ impl Model {
         self.is_now(block, order, 0);
     }
 
-    /// Records that a flush has completed. `order` is the position of its start among the operations.
+    /// Records that a flush has completed. `order` is the value of [`Model::order`] when the flush began. The writes that were
+    /// acknowledged before then are durable.
     fn flushed(&mut self, order: u64) {
         self.unflushed.retain(|block| {
             let since = &mut self.cells[*block].since;
@@ -436,7 +440,7 @@ impl Client {
     }
 }
 
-/// Repairs a volume from its copy on `device`.
+/// Verifies and repairs a volume. Where its copies differ, the data of the copy on `device` counts as right.
 async fn volume_repair_believing<D: BlockDevice>(
     pool: &Pool<D>,
     name: &str,
@@ -453,7 +457,8 @@ async fn volume_repair_believing<D: BlockDevice>(
         .await
 }
 
-/// Writes one part of a transfer.
+/// Writes `data` to `volume` at `offset_bytes`, as a part of the transfer `id`. In a transfer, a client writes an image to a
+/// volume that is not served meanwhile.
 async fn transfer_part<D: BlockDevice>(
     pool: &Pool<D>,
     volume: &str,
@@ -518,7 +523,8 @@ pub(super) async fn plexes_are_the_same(
     }
 }
 
-/// Whether the volume has no job, and all its plexes are attached, up to date and settled.
+/// Whether the volume has no job, and all its plexes are attached and up to date. No region may be left in which the plexes may
+/// differ since a crash.
 pub(super) fn is_whole(volume: &Volume<SimDevice>) -> bool {
     let record = volume.record();
     record.job.is_none()
@@ -531,7 +537,7 @@ pub(super) fn is_whole(volume: &Volume<SimDevice>) -> bool {
                 && volume.mirror().unsettled().is_empty())
 }
 
-/// A set of keys that is different for each `generation`.
+/// A reservation state with one registration, whose key is different for each `generation`.
 pub(super) fn keys(generation: u32) -> Keys {
     let nexus = Nexus {
         initiator: InitiatorPort {

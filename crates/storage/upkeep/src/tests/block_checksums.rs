@@ -1,4 +1,4 @@
-//! The checksums that every read verifies, through all changes of a volume.
+//! Tests of the checksums that every read verifies. They must stay right when a volume grows, moves or changes in any other way.
 //!
 //! The tests look only at the disks and at what reads return. Good data must be readable, and a flipped bit must be noticed.
 
@@ -51,7 +51,8 @@ async fn read_block(volume: &TestVolume, at: u64) -> Result<bytes::BytesMut, Vol
     read.map(|()| data)
 }
 
-/// Whether a read fails while all attached copies of the block at `at` are damaged. The block is intact again afterwards.
+/// Damages the block at `at` in all attached copies, and returns whether a read of it then reports the damage. The block is
+/// restored afterwards.
 async fn notices_damage(world: &SimWorld, pool: &TestPool, volume: &TestVolume, at: u64) -> bool {
     let spoil = || {
         let record = volume.record();
@@ -76,7 +77,7 @@ async fn notices_damage(world: &SimWorld, pool: &TestPool, volume: &TestVolume, 
     spoil();
     let read = read_block(volume, at).await;
     match intact {
-        // The same bit flips back.
+        // The damage was a flipped bit. Flipping the same bit again restores the block.
         None => spoil(),
         Some(block) => volume.write(at, block.freeze()).await.unwrap(),
     }
@@ -108,7 +109,8 @@ async fn all_rest(world: &SimWorld, pool: &TestPool) {
     until(world, 120, "rest", || pool.awake_volumes().is_empty()).await;
 }
 
-/// Opens the pool again from `disks` after a power cut, and makes sure that `v` has all its checksums there.
+/// Simulates a power cut, and opens the pool from `disks`. Asserts that no checksum of `v` is in doubt, that its data is right,
+/// and that damage to it is noticed.
 fn stays_protected(world: &SimWorld, disks: &[usize], client: &Client) {
     let world = world.after(Stop::PowerCut, 1);
     world.run(async {

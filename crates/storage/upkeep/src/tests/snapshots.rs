@@ -1,4 +1,5 @@
-//! Snapshots on simulated disks. This module has single cases; [`histories`] has random ones with crashes.
+//! Tests of snapshots on simulated disks. This module has fixed scenarios. [`histories`] has random sequences of operations with
+//! crashes.
 
 use block::simulation::{Effect, Fault, Operations, Stop};
 use bytes::Bytes;
@@ -48,7 +49,7 @@ fn numbers(data: &[u8]) -> Vec<u64> {
     data.chunks_exact(BLOCK as usize).map(number_of).collect()
 }
 
-/// The number in each sector of a volume.
+/// Reads the current data of a volume. Returns the number that fills each sector.
 async fn live(volume: &TestVolume) -> Result<Vec<u64>, VolumeError> {
     let (read, data) = volume
         .read(0, aligned_buffer(volume.size_bytes() as usize))
@@ -56,7 +57,7 @@ async fn live(volume: &TestVolume) -> Result<Vec<u64>, VolumeError> {
     read.map(|()| numbers(&data))
 }
 
-/// The number in each sector of a snapshot.
+/// Reads the snapshot `name` of a volume. Returns the number that fills each sector.
 async fn content(volume: &TestVolume, name: &str) -> Result<Vec<u64>, SnapshotReadError> {
     let snapshot = volume
         .record()
@@ -76,7 +77,8 @@ async fn overwrite(volume: &TestVolume, number: u64) {
         .unwrap();
 }
 
-/// A pool with small stores, and the volume `v`, which is full of the number 1.
+/// A test pool whose snapshot stores grow in steps of 1 MiB, and its volume `v`. At first, each sector of `v` is filled with the
+/// number 1.
 struct Case {
     world: SimWorld,
     pool: TestPool,
@@ -87,7 +89,7 @@ struct Case {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Disks {
     Sparse,
-    /// They transfer 40 MB/s, and cannot deallocate.
+    /// Hard disks that read and write 40 MB/s, and cannot deallocate.
     Hard,
 }
 
@@ -103,7 +105,7 @@ fn case(disks: &[u64], mib: u64, on: &[&str], test: impl AsyncFnOnce(Case)) {
     case_on(Disks::Sparse, disks, mib, on, test);
 }
 
-/// Runs a case on sparse files, and on hard disks.
+/// Runs `test` twice: on simulated sparse files, and on simulated hard disks.
 fn both(disks: &[u64], mib: u64, on: &[&str], test: impl AsyncFn(Case)) {
     for kind in [Disks::Sparse, Disks::Hard] {
         case_on(kind, disks, mib, on, &test);
@@ -204,7 +206,7 @@ impl Case {
         {}
     }
 
-    /// Puts the store on d1 alone, while the volume stays on d0.
+    /// Moves the data of the snapshot store to d1, while the volume stays on d0. A test can then fail the store alone.
     async fn part_store_from_volume(&self) {
         self.pool
             .change_settings(&self.v, |record| {
@@ -230,7 +232,7 @@ impl Case {
         .await;
     }
 
-    /// Where a byte of the store is on its first disk.
+    /// Translates an offset in the snapshot store to the offset on the disk that has the store's first copy.
     fn in_store(&self, offset_bytes: u64) -> u64 {
         self.store()
             .map()
@@ -476,7 +478,8 @@ fn writes_go_on_without_the_snapshots_if_only_the_store_dies() {
     });
 }
 
-/// Lets only the store of the snapshot `s` hang. Checks that a write waits for 100 s, and ends soon after `release`.
+/// Takes the snapshot `s`, and makes the disk of its store hang, but not the disk of the volume. Checks that a write to the
+/// volume still waits after 100 s, and ends soon after `release` has run.
 async fn write_waits_for_hung_store(case: &Case, release: impl Future<Output = ()>) {
     case.take("s").await;
     case.part_store_from_volume().await;
@@ -601,7 +604,8 @@ fn a_write_over_an_unreadable_sector_costs_only_the_snapshot_that_needs_it_a_blo
 
 #[test]
 fn damage_in_the_store_is_never_read_as_data() {
-    // A sector of the table, one that a device has lost, a slot of an early batch, and one of the last.
+    // The damaged places in the store: a sector of its table with garbage, the same sector with zeroes, the first saved chunk,
+    // and the last saved chunk. `needs_a_read` means that the damage is found only when the snapshot is read.
     for (offset_bytes, number, needs_a_read) in [
         (BLOCK, 9, false),
         (BLOCK, 0, false),
@@ -619,7 +623,7 @@ fn damage_in_the_store_is_never_read_as_data() {
             case.world
                 .overwrite(0, case.in_store(offset_bytes), &filled(number));
             if offset_bytes < CHUNK {
-                // The table has a duplicate in the next slot.
+                // The store keeps a duplicate of its table one chunk further on. Damage that too.
                 case.world
                     .overwrite(0, case.in_store(CHUNK + offset_bytes), &filled(number));
             }
@@ -648,7 +652,7 @@ fn a_damaged_slot_does_not_give_a_snapshot_the_data_of_a_deleted_one() {
             case.take(name).await;
             case.v.write(0, numbered(number, BLOCK)).await.unwrap();
         }
-        // After this rollback, the volume has the same data as the slot of `s`.
+        // After this rollback, the volume's first chunk has the same data as the chunk that the store has saved for `s`.
         let only = names(&["v"]);
         volume_manager::pool::snapshots::roll_back(&case.pool, &only, "s", None)
             .await

@@ -22,7 +22,8 @@ enum Kind {
     Thick,
     Thin,
     Grown,
-    /// It was created and written while a server ran version 0.2.0.
+    /// The volume was created and written while a server ran version 0.2.0. Its region log was converted to the new format
+    /// afterwards.
     Converted,
     WithoutChecksums,
 }
@@ -38,7 +39,7 @@ async fn large_pool(world: &SimWorld) -> TestPool {
     pool(world, &[11 << 20, 11 << 20, 256]).await.0
 }
 
-/// A pool with the idle volume `v`.
+/// Creates a pool with a volume `v` of this kind, and waits until no part of `v` is dirty.
 async fn pool_with(world: &SimWorld, kind: Kind, size_bytes: u64) -> TestPool {
     let pool = large_pool(world).await;
     pool.withhold(BTreeSet::from_iter(
@@ -98,7 +99,7 @@ async fn check_scattered(volume: &Volume<SimDevice>, count: u64, round: u64) {
     }
 }
 
-/// How many bytes would have to be compared after a crash now.
+/// How many bytes of all volumes and stores are dirty. After a crash now, their copies would have to be compared.
 fn active_bytes(pool: &TestPool) -> u64 {
     let parts = pool.volumes_and_stores();
     let ranges = parts.iter().flat_map(|it| it.mirror().active());
@@ -110,7 +111,7 @@ fn unsettled_bytes(pool: &TestPool) -> u64 {
     parts.iter().map(|it| it.mirror().unsettled_bytes()).sum()
 }
 
-/// The bytes that are read from the disk `d1`, and those that are written or zeroed on it, from now on.
+/// Begins to count the I/O of the disk `d1`. The first counter has the bytes read, and the second the bytes written or zeroed.
 fn count_traffic() -> Rc<[Cell<u64>; 2]> {
     let counts = Rc::<[Cell<u64>; 2]>::default();
     let shared = counts.clone();
@@ -124,7 +125,8 @@ fn count_traffic() -> Rc<[Cell<u64>; 2]> {
     counts
 }
 
-/// Waits until all copies are equal and idle. Returns the done and total bytes of the jobs, each time that they changed.
+/// Waits until the copies of all volumes are equal, and asserts that the jobs never have more than `most_bytes` to do in total.
+/// Returns the progress that the jobs have reported meanwhile, as pairs of done and total bytes, without repetitions.
 async fn resync(world: &SimWorld, pool: &TestPool, most_bytes: u64) -> Vec<(u64, u64)> {
     let mut seen = Vec::new();
     let deadline = world.time() + Duration::from_secs(120);
@@ -143,7 +145,8 @@ async fn resync(world: &SimWorld, pool: &TestPool, most_bytes: u64) -> Vec<(u64,
     seen
 }
 
-/// Except for new thick and thin volumes, a short run has a twentieth of the size, of the writes and of the bounds.
+/// Checks that a resync after an outage, and the comparison of the copies after a crash, need I/O in proportion to the writes. A
+/// short run divides the size, the numbers of writes and the limits by 20, except for `Kind::Thick` and `Kind::Thin`.
 fn work_follows_the_writes(kind: Kind) {
     let scale = if random::is_long() || matches!(kind, Kind::Thick | Kind::Thin) {
         1
@@ -285,8 +288,9 @@ fn a_copy_that_returns_during_the_settling_raises_the_total_for_good() {
     });
 }
 
-/// Writes all over volumes of these sizes. Returns the most bytes that were dirty at once, and the bytes that a power cut then
-/// leaves to settle.
+/// Creates mirrors of these `sizes`, and writes `writes` scattered blocks to each. `limit_bytes` is the pool's limit for dirty
+/// data. Returns the most bytes that were dirty at once, and the bytes whose copies must be compared after a power cut at the
+/// end.
 fn dirty_under_load(limit_bytes: Option<u64>, sizes: &[u64], writes: u64) -> [u64; 2] {
     let (world, most_bytes) = (SimWorld::seeded(6703), Cell::new(0));
     world.run(async {

@@ -1,4 +1,4 @@
-//! Thin volumes in a pool: their records, their slabs, and the keeper of slabs.
+//! Tests of thin volumes in a pool: their records, their slabs, and the keeper's task that adds and removes slabs.
 
 use bytes::Bytes;
 use pool_config::{Change, Config, Overcommit};
@@ -113,7 +113,7 @@ fn used_slots(pool: &TestPool) -> u32 {
     slabs.iter().map(|slab| slab.slots - slab.free_slots).sum()
 }
 
-/// Deletes all volumes, and checks that the pool is then as if it had never had a thin one.
+/// Deletes all volumes, and checks that nothing of thin volumes is left: no slab, no required feature, and no leaked space.
 async fn delete_all(world: &SimWorld, pool: &TestPool) {
     for volume in pool.volumes() {
         pool.volume_delete(&volume.record().name).await.unwrap();

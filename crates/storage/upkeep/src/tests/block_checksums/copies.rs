@@ -74,7 +74,8 @@ fn checksums_that_are_alone_on_a_device_move_off_it() {
         let world = SimWorld::seeded(31);
         world.run(async {
             let (pool, _) = pool(&world, &[96, 32, 32]).await;
-            // The growth stays within the volume's last MiB, so only its checksums need more room.
+            // The volume will grow only within its last MiB, which is allocated already. So only its checksums need more space.
+            // The test fills d0 before the growth, so that they get that space on d1.
             let request = CreateVolume {
                 size_bytes: 54 * MIB + 4096,
                 on: Vec::new(),

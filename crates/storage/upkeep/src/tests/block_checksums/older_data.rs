@@ -82,7 +82,8 @@ fn a_server_that_continues_with_a_copy_that_has_missed_writes_serves_all_of_it()
         devices::fail(&pool, "d1").await.unwrap();
         client.fill().await;
         world.clock().sleep(Duration::from_secs(10)).await;
-        // The copy is attached again and gets the directory of checksums. No job runs, so it gets no data.
+        // The copy on d1 is attached again, and gets the current directory of checksums. The job engine is closed, so no resync
+        // gives it the data that it has missed.
         pool.engine().set_closed(true);
         devices::online(&pool, "d1", source(&world, 1))
             .await

@@ -1,4 +1,5 @@
-//! A volume with one copy has a region log for its checksums, and so needs the keeper.
+//! Checksums of a volume with one copy. Such a volume has a region log, which records the regions whose checksums a crash would
+//! leave in doubt. The keeper maintains that log as it does for a mirror.
 
 use super::*;
 use crate::copier;
@@ -39,7 +40,8 @@ fn after_a_crash_it_is_settled_although_the_queue_of_jobs_is_full() {
         let (pool, _) = open(&world, &[0]).await;
         let volume = pool.volume("v").unwrap();
         assert!(!volume.mirror().in_doubt().is_empty());
-        // Another job of the same priority takes the only place in the job engine.
+        // The job engine runs only one job at a time here. Occupy it with a resync of another volume, which has the same
+        // priority.
         let other = pool.volume("other").unwrap();
         let ahead = pool.register_job(
             &other,
@@ -83,7 +85,7 @@ fn its_missing_device_is_named_and_it_is_served_when_that_returns() {
     });
 }
 
-/// In the pool with one disk, the configuration has no quorum until that disk is back.
+/// This also runs with a pool of one disk. There, the configuration has no quorum either until the failed disk is back.
 #[test]
 fn writes_that_its_device_has_lost_are_no_damage() {
     for disks in [1, 3] {

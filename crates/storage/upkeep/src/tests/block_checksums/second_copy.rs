@@ -1,4 +1,4 @@
-//! The first region log of a volume, and the checksums that come with its second copy.
+//! Commands that give a volume its first region log, and the checksums that a volume gets with its second copy.
 
 use futures_lite::future::or;
 
@@ -17,8 +17,9 @@ async fn add_copy(pool: &TestPool, checksums: bool) -> Result<Option<&'static st
     Ok(jobs::submit(pool, "v", command).await?.why_no_checksums)
 }
 
-/// Runs a command that gives `v` its region log. Whenever the pool's lock is free, a slow commit publishes a layout of `v`,
-/// as the keeper does when it adds a copy of the keys.
+/// Creates the volume `wanted`, and runs a `command` that gives it its first region log. Meanwhile, slow commits keep replacing
+/// the volume's layout, as the keeper does when it adds a copy of the keys. Checks that the new log survives such a commit, and
+/// returns the volume's record.
 fn beside_commits(
     wanted: CreateVolume,
     command: impl AsyncFn(&TestPool) -> Result<(), PoolError>,

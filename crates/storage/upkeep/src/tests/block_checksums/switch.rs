@@ -8,7 +8,8 @@ use block::simulation::{Effect, Fault, Operations};
 use volume_manager::pool::Convert;
 use volume_manager::pool::{block_checksums, devices, moves};
 
-/// Opens the pool after a crash at any step. Checks that all data can be read, also after the keeper has settled the volume.
+/// Opens the pool from disks that a crash has left, and waits until the keeper has settled the regions that were dirty. Checks
+/// that all data of `v` is right, and that no checksum error is counted.
 async fn check_after_crash(world: &SimWorld, client: &Client, stop: Stop) {
     let (pool, _) = open(world, &[0, 1, 2]).await;
     let volume = pool.volume("v").unwrap();
@@ -132,7 +133,7 @@ fn a_write_to_a_part_that_was_added_right_after_they_were_turned_on_is_no_damage
     world.run(async {
         let (pool, _) = pool(&world, &[32; 3]).await;
         let volume = pool.volume_create(request("v", 1, 2, &[])).await.unwrap();
-        // No sweep runs before the write.
+        // Stop the keeper, so that it does not clean the region log before the write below.
         pool.hold_keeper();
         block_checksums::set(&pool, "v", true).await.unwrap();
         pool.volume_grow("v", 2 * MIB).await.unwrap();

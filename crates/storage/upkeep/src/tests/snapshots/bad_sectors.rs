@@ -1,4 +1,5 @@
-//! One bad sector in a snapshot table, or in the map of a clone or of zeroed chunks, loses no data.
+//! One bad sector in the metadata of a store loses no data. That metadata is the table of a snapshot store, or the map that says
+//! which chunks of a clone are filled, or which chunks of new space are zeroed.
 
 mod conversion;
 
@@ -11,17 +12,18 @@ use volume_manager::pool::jobs::JobControl;
 use volume_manager::pool::{Feature, NewClone, ZeroingSizes};
 use volume_manager::pool::{devices, filling, jobs};
 
-/// A physical sector, and the size of a chunk here. A piece of the table has 210 entries then.
+/// The size of a physical sector, and also of a chunk in these tests. A snapshot store keeps its table in pieces of one chunk
+/// each, so each piece has 210 entries.
 const PAGE: u64 = 4096;
 const STORES: [&str; 3] = ["v:snapshots", "c:clone", "z:zeroing"];
-/// Where guests have written to `c` and `z`.
+/// The offset at which [`Setup::run`] writes to the clone `c` and to the new volume `z`.
 const WRITTEN: u64 = MIB - PAGE;
 
 #[derive(Clone, Copy, Debug)]
 struct Setup {
     disks: usize,
     checksums: bool,
-    /// An older server keeps the pool from storing duplicates.
+    /// Whether the pool has a server of an older version. The pool then stores no duplicates of its tables and maps.
     is_old: bool,
 }
 
@@ -34,11 +36,13 @@ impl Setup {
         })
     }
 
-    /// `v@s` has a table of two pieces. Its clone `c` and the new volume `z` are not filled, and guests have written to both.
+    /// Runs `test` on a pool with three kinds of stores. The snapshot store of `v` has so many chunks for the snapshot `s` that
+    /// its table takes two chunks. The jobs that fill the clone `c` and zero the new volume `z` are paused. One chunk each of `c`
+    /// and `z` is written.
     fn run(self, test: impl AsyncFnOnce(Case)) {
         let world = SimWorld::seeded(63);
         world.run(async {
-            // The third disk of a mirror only votes.
+            // With two copies, the pool gets a third disk, which only votes.
             let (pool, events) = pool(&world, &[40; 3][..2 * self.disks - 1]).await;
             Disks::Hard.apply(&world);
             self.withhold(&pool);
@@ -119,7 +123,8 @@ async fn until_clean(world: &SimWorld, pool: &TestPool) {
     .await;
 }
 
-/// Checks the data that each sector of the table and of the maps describes.
+/// Checks the data of the snapshot `s`, the clone `c` and the new volume `z`. Those reads depend on every sector of the snapshot
+/// table and of the two maps.
 async fn assert_intact(pool: &TestPool) {
     let [v, c, z] = ["v", "c", "z"].map(|name| pool.volume(name).unwrap());
     assert!(content(&v, "s").await.unwrap().iter().all(|it| *it == 1));
@@ -184,8 +189,9 @@ fn repair_of(store: &str, disk: usize) -> PoolEvent {
     }
 }
 
-/// Starts the pool once for each rotten sector, each zeroed block and each unreadable block. Outside of long runs, each block
-/// gets only one of these kinds of damage, in rotation.
+/// Damages each block of the snapshot table and of the maps in turn, and checks that the restarted pool has all its data. There
+/// are ten kinds of damage: one of the block's eight sectors is corrupted, the block is zeroed, or it is unreadable. A long run
+/// tries all kinds on each block, and a short run only one.
 async fn damage_each_sector(setup: Setup, case: &Case) {
     let mut turns = [9, 0, 8, 7, 9, 3, 8, 1].into_iter().cycle();
     for store in STORES {
@@ -202,7 +208,8 @@ async fn damage_each_sector(setup: Setup, case: &Case) {
                 world.run(async {
                     let (pool, events) = setup.start(&world, 0..world.disks()).await;
                     assert_intact(&pool).await;
-                    // A start reads most of a mirrored table from one disk only.
+                    // With two copies, the start reads most of the table from only one of them, and may not see the damage. So
+                    // expect a repair only with one disk.
                     if setup.disks == 1 {
                         event(&world, &events, "repair", |it| {
                             *it == repair_of(store, disk)
@@ -245,8 +252,8 @@ fn a_verification_repairs_each_block_and_records_that() {
         setup.run(async |case| {
             for (store, name) in STORES.into_iter().zip(["v", "c:clone", "z"]) {
                 for (disk, at) in blocks_of(&case.pool, store).await {
-                    // Wait until the logs are idle. A write to a log would wait behind the slow read error, and get the copy
-                    // detached.
+                    // Wait until the region logs are no longer written. Such a write would queue behind the slow read of the
+                    // damaged sector, and its delay would get the copy detached.
                     case.world.clock().sleep(Duration::from_secs(30)).await;
                     let (events, before) = (watch(&case.pool), peek(&case.world, (disk, at)));
                     case.world.damage(disk, at + BLOCK + 33, damage::kind());

@@ -16,7 +16,7 @@ use volume_manager::pool::{block_checksums, devices, integrity, jobs};
 
 const PAGE: u64 = 4096;
 
-/// A case whose volume has all its checksums.
+/// Runs `test` after checksums were turned on for the volume `v`, and all of them were computed.
 fn summed(disks: usize, mib: u64, on: &[&str], test: impl AsyncFnOnce(Case)) {
     case(&[48; 4][..disks], mib, on, async |case| {
         case.turn_on("v").await;
@@ -33,7 +33,7 @@ fn page_of(volume: &str, snapshot: Option<&str>, offset_bytes: u64) -> DamagedRa
     }
 }
 
-/// The number in a page of a volume. `None` if it is damaged.
+/// Reads the 4 KiB at offset `at`, and returns the number that fills them. Returns `None` if they are damaged.
 async fn page(volume: &TestVolume, at: u64) -> Option<u64> {
     match volume.read(at, aligned_buffer(PAGE as usize)).await {
         (Ok(()), data) => Some(number_of(&data)),
@@ -42,7 +42,8 @@ async fn page(volume: &TestVolume, at: u64) -> Option<u64> {
     }
 }
 
-/// The pages in the first `mib` MiB of a volume that do not hold the number 1, each with its content.
+/// Reads the first `mib` MiB of a volume. Returns the offset and the result of [`page`] for each page that does not hold the
+/// number 1.
 async fn others(volume: &TestVolume, mib: u64) -> Vec<(u64, Option<u64>)> {
     let mut found = Vec::new();
     for at in (0..mib * MIB).step_by(PAGE as usize) {
@@ -51,7 +52,7 @@ async fn others(volume: &TestVolume, mib: u64) -> Vec<(u64, Option<u64>)> {
     found
 }
 
-/// The damaged pages in the first MiB of a snapshot. All others must have the number 1.
+/// Returns the offsets of the damaged pages in the first MiB of a snapshot. Asserts that all other pages there hold the number 1.
 async fn damaged_in(volume: &TestVolume, snapshot: &str) -> Vec<u64> {
     let (uuid, mut found) = (volume.record().snapshot(snapshot).unwrap().uuid, Vec::new());
     for at in (0..MIB).step_by(PAGE as usize) {
@@ -92,7 +93,7 @@ impl Case {
         .await;
     }
 
-    /// The disk and the offset at which a copy has a byte of an area.
+    /// Translates the offset `at` in an area of `volume` to the number of a disk and an offset on that disk.
     pub(super) fn place(&self, volume: &TestVolume, area: Area, at: u64) -> (usize, u64) {
         let place = &volume.map().translate(area, at, 1).unwrap()[0];
         let name = self.pool.published().records[&place.device].name.clone();
@@ -126,7 +127,7 @@ impl Case {
             .sum()
     }
 
-    /// The disk d1 dies, and a write notices it.
+    /// Lets the disk d1 die, and writes to the volume so that the copy on d1 is detached.
     async fn lose_second_copy(&self) {
         self.world.die(1);
         self.v.write(0, numbered(1, PAGE)).await.unwrap();
@@ -257,7 +258,8 @@ fn a_snapshot_is_named_although_the_keeper_looks_while_its_chunk_is_saved() {
         case.take("s").await;
         case.until_idle().await;
         case.damage_all(&case.v, 2 * MIB);
-        // The disks are slow, so the keeper scans after the saved block is marked as damaged and before the table has its entry.
+        // The write first saves the damaged block in the snapshot store. Slow the disks down, so that the keeper scans the volume
+        // in the middle of that: the store has marked the block as damaged, but its table has no entry for the chunk yet.
         (0..2).for_each(|disk| case.world.hard_disk(disk, 100_000));
         case.v.write(2 * MIB, numbered(2, PAGE)).await.unwrap();
         case.pass(30).await;
@@ -320,7 +322,8 @@ fn many_findings_make_few_events() {
                     _ => None,
                 }),
         );
-        // There is at most one event in 30 s. Slow read errors make the reads last for many minutes.
+        // The pool reports damage in at most one event every 30 s. The bound depends on the elapsed time, because the reads above
+        // take many minutes if each read error is slow.
         let most = (case.world.time() - began).as_secs() as usize / 30;
         assert!((2..=most).contains(&sizes.len()), "{sizes:?}");
         assert_eq!(sizes.iter().sum::<u64>(), 100 * PAGE);
@@ -401,8 +404,8 @@ fn the_job_keeps_its_pause_over_a_restart_and_leaves_copies_that_differ() {
                 )),
                 1
             );
-            // An unreadable block leaves only one version, so the job rewrites it. Rot leaves two versions, which stay
-            // unprotected.
+            // If one copy of the block is unreadable, the job that computes the checksums rewrites it from the other copy. If the
+            // copy is silently corrupted, the job cannot tell which copy is right, and leaves that range without checksums.
             let expected = if damage::is_rot() { 1..2 * MIB } else { 0..1 };
             assert!(expected.contains(&case.state("v").unprotected_bytes));
             volume_repair_believing(&case.pool, "v", "d0")

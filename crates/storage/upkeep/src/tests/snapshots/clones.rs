@@ -1,4 +1,5 @@
-//! Clones and views: single cases. [`super::copies`] has random histories with crashes.
+//! Fixed scenarios with clones, and with views, which are read-only volumes that show a snapshot. [`super::copies`] has random
+//! sequences of operations with crashes.
 
 use futures_lite::future::zip;
 
@@ -27,7 +28,8 @@ impl Case {
         .await
     }
 
-    /// The clone `c` of `v@s`, whose job has filled little or nothing.
+    /// Creates the clone `c` of the snapshot `v@s`, and pauses the job that copies the data into it. Less than half is copied by
+    /// then.
     async fn paused_clone(&self, reader: Reader, on: &[&str]) -> TestVolume {
         let clone = self.try_clone(reader, on).await.unwrap();
         jobs::control(&self.pool, "c", JobControl::Pause)
@@ -198,7 +200,8 @@ fn a_clone_without_room_is_refused_or_loses_only_its_unfilled_part() {
             Err(PoolError::Snapshot(SnapshotError::NoRoom { .. }))
         ));
         assert!(case.pool.volume("c").is_err() && case.v.record().snapshots[0].readers.is_empty());
-        // The job must not fill the clone while the pause waits for its commit.
+        // `paused_clone` pauses the clone's job only after the job has started, and pausing takes a commit. Close the job engine
+        // until then, so that the job copies no data into the clone.
         case.pool.engine().set_closed(true);
         let clone = case.paused_clone(Reader::UnreservedClone, &["d1"]).await;
         case.pool.engine().set_closed(false);
@@ -321,7 +324,7 @@ fn a_damaged_map_is_read_from_its_other_copy_or_stops_the_clone() {
     }
 }
 
-/// The numbers in the sector at 12 MiB, and in the last one.
+/// Picks two values from the numbers of a volume's sectors: that of the sector at 12 MiB, and that of the last sector.
 fn probes(numbers: &[u64]) -> [u64; 2] {
     [
         numbers[(12 * MIB / BLOCK) as usize],

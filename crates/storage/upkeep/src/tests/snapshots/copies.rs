@@ -1,6 +1,7 @@
-//! Random histories of everything that copies a snapshot: a clone `c` that clients write to, a view `w`, and a volume `r` that
-//! receives images. Their source `s` is a mirror with checksums, and is written too. At random writes to a disk, a copy of the
-//! history crashes, is opened again, and is compared with a model that knows only the requests and their replies.
+//! Random sequences of operations, called histories, on three volumes that get their data from elsewhere. The clone `c` and the
+//! view `w` come from snapshots of `s`, which is a mirror with checksums. The volume `r` receives images. Clients write to `s`
+//! and `c`. After random writes to a disk, the test copies the disks as a crash would leave them. It opens the pool from those
+//! copies, and compares it with a model that knows only the requests and their replies.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,7 @@ const PLACES: [u64; 5] = [0, 60 << 10, 200 << 10, MIB - 4096, 2 * MIB - 4096];
 const PLACE_BYTES: u64 = 8192;
 const SIZE_BYTES: u64 = 2 * MIB + 4096;
 
-/// The number in each sector of [`PLACES`].
+/// The number that fills each sector in the ranges that begin at [`PLACES`].
 type Numbers = Vec<u64>;
 
 #[derive(Debug, Default)]
@@ -37,7 +38,8 @@ struct Model {
     volumes: BTreeMap<&'static str, [Numbers; 2]>,
     /// The volume that is being created or deleted, and may not be there.
     in_doubt: Option<&'static str>,
-    /// The allowed states of `r`: absent, or the name of its last snapshot and its content.
+    /// The states in which the volume `r` may be found. `None` means that it does not exist. Otherwise the pair has the name of
+    /// its last snapshot, and its content.
     received: Vec<Option<(String, Numbers)>>,
 }
 
@@ -81,7 +83,7 @@ impl History {
         found
     }
 
-    /// Some sectors of one place.
+    /// Chooses a random run of sectors within one of [`PLACES`]. Returns their indices in [`Numbers`].
     fn some_sectors(&self) -> std::ops::Range<usize> {
         let per_place = PLACE_BYTES / BLOCK;
         let start = self.world.chance(0..per_place * PLACES.len() as u64);
@@ -169,14 +171,15 @@ impl History {
         );
     }
 
-    /// No block of the source fails its checksum.
+    /// Verifies the volume `s`, and asserts that no block fails its checksum.
     async fn check_checksums(&self) {
         let found = self.expect(jobs::verify(&self.pool, "s", false).await);
         assert_eq!(found.damaged, [], "seed {}", self.seed);
         self.counts.borrow_mut().checksums_compared += found.checked_bytes / MIB;
     }
 
-    /// Creates a clone or view of a new snapshot, or deletes it with that snapshot.
+    /// If the volume `name` exists, checks it and deletes it with its snapshot. Otherwise takes a snapshot of `s`, and creates
+    /// `name` as a clone or view of that snapshot.
     async fn create_or_delete(&self, name: &'static str, reader: Reader) {
         let _turn = self.turns[name].lock().await;
         if let Ok(volume) = self.pool.volume(name) {
@@ -268,7 +271,8 @@ impl History {
         self.check_received().await;
     }
 
-    /// Does one random operation. The pool may refuse a change of the copies, because another job is running.
+    /// Does one random operation. Errors of a migration or of failing a disk are ignored, because the pool may refuse those while
+    /// another job is running.
     async fn operate(&self, step: u64) {
         let disk = self.world.chance(0..DISKS as u64) as usize;
         let device = format!("d{disk}");
@@ -299,7 +303,7 @@ impl History {
                 }
             }
             _ => {
-                // Stop the writes for long enough that some regions become clean.
+                // Block the writer of `s` for up to 8 s, so that some dirty regions become clean before the verification.
                 let at_rest = self.turns["s"].lock().await;
                 self.sleep(8000).await;
                 drop(at_rest);
@@ -367,7 +371,7 @@ impl History {
     }
 }
 
-/// Runs a history. On average, one of `landings` writes to a disk is followed by a crash point.
+/// Runs the random history of `seed`. On average, it checks one simulated crash for every `landings` writes to the disks.
 pub(super) fn run(seed: u64, landings: u64, counts: &Rc<RefCell<Counts>>) {
     let world = SimWorld::seeded(seed);
     world.run(async {
@@ -376,8 +380,8 @@ pub(super) fn run(seed: u64, landings: u64, counts: &Rc<RefCell<Counts>>) {
             chunk_bytes: 16 << 10 << (seed % 3),
             step_bytes: MIB,
         };
-        // Fill the free space with old data. A clone is not zeroed when it is created, and the test must notice if that data
-        // shows.
+        // Fill the free space with old data. A new clone's space is not zeroed, and the test must notice if a read returns that
+        // data.
         let device = testing::device_record(&pool, "d0").await.unwrap();
         (0..DISKS).for_each(|disk| {
             world.overwrite(
@@ -394,7 +398,7 @@ pub(super) fn run(seed: u64, landings: u64, counts: &Rc<RefCell<Counts>>) {
             .await
             .unwrap();
         block_checksums::set(&pool, "s", true).await.unwrap();
-        // The last place stays a hole.
+        // Leave the end of the volume unwritten, so that the last of `PLACES` begins as a hole.
         source.write(0, numbered(1, MIB + 4096)).await.unwrap();
         source.flush().await.unwrap();
         let turns = Rc::new(

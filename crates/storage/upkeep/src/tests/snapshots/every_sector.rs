@@ -18,8 +18,8 @@ fn preempted() -> Keys {
     keys(2)
 }
 
-/// Fills a pool. In the keys, the quorum region and the configuration, the last change takes access away. So a fallback to an
-/// older version would be noticed.
+/// Creates a pool with every kind of metadata. The last change to the keys, to the fence domain's quorum region and to the
+/// configuration each takes access away. So [`check`] notices if damage makes the pool use an older version of one of them.
 async fn fill_pool(world: &SimWorld, disks: usize) -> (TestPool, Arc<EventList>) {
     let (pool, events) = pool(world, &vec![DISK_MIB; disks]).await;
     prepare(&pool).await;
@@ -75,7 +75,7 @@ async fn fill_pool(world: &SimWorld, disks: usize) -> (TestPool, Arc<EventList>)
     (pool, events)
 }
 
-/// Opens the pool, and says what differs from what [`fill_pool`] has left.
+/// Opens the pool. Returns an error that names the first difference from the state that [`fill_pool`] has created.
 async fn check(world: &SimWorld) -> Result<(), Box<dyn std::error::Error>> {
     check_open(&opened(world).await?).await
 }
@@ -125,7 +125,8 @@ async fn incomplete(pool: &TestPool) -> Vec<String> {
     found
 }
 
-/// The sectors of the first disk that hold something, and no data of a guest.
+/// The offsets of the first disk's sectors that hold metadata. Zeroes and the guests' test data are recognized by their repeating
+/// 8 bytes, and are left out.
 fn metadata_sectors(world: &SimWorld) -> Vec<u64> {
     let mut found = Vec::new();
     world.each_written(0, 0..DISK_MIB * MIB, |start, bytes| {
@@ -174,7 +175,8 @@ fn damage_each_sector(disks: usize) {
     for (number, block) in (disks..).zip(sectors.chunk_by(|a, b| a / 4096 == b / 4096)) {
         let mut of_block = Vec::from_iter(block.iter().map(|at| (*at, "rotten")));
         of_block.push((block[0] / 4096 * 4096, "unreadable"));
-        // Every block is damaged at least once, and so is every kind of metadata.
+        // A long run tries every case of the block, and a short run one of them. So each block of metadata is damaged at least
+        // once.
         match random::is_long() {
             true => cases.extend(of_block),
             false => cases.push(of_block[number % of_block.len()]),
@@ -213,7 +215,8 @@ fn no_bad_sector_undoes_anything_on_two_disks() {
     damage_each_sector(2);
 }
 
-/// A copy whose error comes late may be left out at the opening. It must become current again without a command.
+/// If a disk takes long to report a read error, the pool may open without the copy on that disk. That copy must become current
+/// again without an operator's command.
 #[test]
 fn a_sector_that_fails_late_undoes_nothing_and_costs_no_copy() {
     let mut failures = Vec::new();
@@ -226,7 +229,8 @@ fn a_sector_that_fails_late_undoes_nothing_and_costs_no_copy() {
         for block in sectors.chunk_by(|a, b| a / 4096 == b / 4096) {
             let (at, mut magic) = (block[0], [0; 7]);
             images[0].read(at, &mut magic);
-            // A short run damages only the first two blocks of each kind in each area.
+            // Group the blocks by their magic number, and by the MiB of the disk that they are in (all from 5 MiB on count as
+            // one). A short run damages only the first two blocks of each group.
             let kind = if magic.starts_with(b"R") {
                 magic
             } else {
@@ -246,7 +250,8 @@ fn a_sector_that_fails_late_undoes_nothing_and_costs_no_copy() {
                         Ok(()) => incomplete(&pool).await,
                         Err(error) => vec![error.to_string()],
                     };
-                    // A request may fail while the disk tries the sector, but nothing may ever be wrong.
+                    // Try again after an error, because requests may fail while the disk retries the sector. Wrong content is
+                    // never allowed, so it ends the loop at once.
                     if problems.first().is_none_or(|it| it.starts_with("wrong")) {
                         break;
                     }
@@ -304,9 +309,10 @@ fn damage_is_repaired_by(verify: impl AsyncFnOnce(&SimWorld, &TestPool)) {
     world.run(async {
         let (pool, events) = fill_pool(&world, 1).await;
         let keys = pool.volume("plain").unwrap().record().keys[0].extent;
-        // Both copies of the first page of the configuration, and both headers of the keys.
+        // The label, both copies of the first page of the configuration, and both headers of the keys.
         let places = [0, MIB + 16384, MIB + 20480, keys.offset_bytes, keys.offset_bytes + 4096];
-        // Leave one header readable. Two unreadable headers are never overwritten, because they may belong to a later commit.
+        // If the damage makes sectors unreadable, spare the second header of the keys. The pool never overwrites two unreadable
+        // headers, because they may belong to a later commit.
         for at in places.into_iter().take(if damage::is_rot() { 5 } else { 4 }) {
             world.damage(0, at + 70, damage::kind());
         }

@@ -1,6 +1,6 @@
-//! Random histories: clients write to two volumes, while an operator takes, deletes and rolls back snapshots, and changes the
-//! volumes' copies. At random writes to a disk, a copy of the history crashes, is opened again, and is compared with the
-//! [oracle]. At the end, [a block goes bad](bad_block).
+//! Random sequences of operations, called histories. Clients write to two volumes, while an operator takes, deletes and rolls
+//! back snapshots, and changes the volumes' copies. After random writes to a disk, the test copies the disks as a crash would
+//! leave them. It opens the pool from those copies, and compares it with the [oracle]. At the end, [a block goes bad](bad_block).
 //!
 //! `cargo xtask sim --snapshots` runs them until 100,000 crash points are checked.
 
@@ -21,10 +21,10 @@ use volume_manager::pool::{devices, filling, jobs, snapshots};
 const VOLUMES: [&str; 2] = ["x", "y"];
 const DISKS: usize = 4;
 const STEPS: u64 = 40;
-/// Which of the volumes are thin.
+/// For each of [`VOLUMES`], whether it is thin. Here neither is.
 const THICK: [bool; 2] = [false; 2];
 const WITH_THIN: [[bool; 2]; 3] = [[true, true], [true, false], [false, true]];
-/// On average, one in this many crashed copies of a history continues to write, and crashes again.
+/// After one in this many simulated crashes, on average, the clients write to the reopened pool and it crashes a second time.
 const CONTINUED: u64 = 4;
 
 #[derive(Debug, Default)]
@@ -78,7 +78,8 @@ impl History {
             let name = VOLUMES[self.world.chance(0..2) as usize];
             let volume = self.volume(name);
             let rounds = volume.size_bytes() / BLOCK / (RUN * WRITERS) as u64;
-            // Leave the second half of a clone unwritten, so that its job has to fill it.
+            // While the volume is still being filled or zeroed, write only to its first half. That leaves the second half to the
+            // job.
             let rounds = rounds >> u32::from(volume.record().origin.is_some());
             let start = (self.world.chance(0..rounds) as usize * WRITERS + writer) * RUN;
             let sectors = start..start + self.world.chance(1..RUN as u64 + 1) as usize;
@@ -139,7 +140,8 @@ impl History {
         found
     }
 
-    /// Checks every snapshot. From then on, each must stay as it was found.
+    /// Compares every snapshot with the oracle. The oracle then remembers the content that was read, and later checks require
+    /// exactly that content.
     async fn check_snapshots(&self) {
         let known: Vec<String> = self.oracle.borrow().groups.keys().cloned().collect();
         for record in VOLUMES.map(|volume| self.volume(volume).record()) {
@@ -168,8 +170,8 @@ impl History {
         }
     }
 
-    /// Checks the ranges that a volume reports for its snapshots, which it returns in pages. A snapshot is zero outside its
-    /// allocated ranges, and equal to the previous snapshot outside its changed ranges.
+    /// Checks the allocated and the changed ranges that a volume reports for its snapshots, and asks for three ranges at a time.
+    /// A snapshot must be zero outside its allocated ranges, and equal to the previous snapshot outside its changed ranges.
     async fn check_ranges(&self, volume: &TestVolume) {
         let oracle = self.oracle.borrow().clone();
         let record = volume.record();
@@ -216,7 +218,8 @@ impl History {
         }
     }
 
-    /// Takes snapshots, or begins a rollback and takes those that undo it. Returns whether that was done.
+    /// Takes the snapshot `name` of each of `volumes`. With a `source`, it also begins a rollback to that snapshot, and `name`
+    /// keeps the data from before the rollback. Returns `false` if a pool with little room has refused.
     async fn take(
         &self,
         name: &str,
@@ -297,7 +300,8 @@ impl History {
         self.is_paused.set(false);
     }
 
-    /// Waits for a rollback to end, and checks the volumes and all snapshots. No write is under way.
+    /// Waits for any rollback to end, and checks the volumes and all snapshots. No write may be in flight. `has_cached_writes` is
+    /// false after a crash, which may have lost writes that were not flushed.
     async fn check_volumes(&self, has_cached_writes: bool) {
         let rollback = self.oracle.borrow().rollback.clone();
         let mut all = Content::new();
@@ -339,7 +343,8 @@ impl History {
         oracle.rollback = None;
     }
 
-    /// Starts a job or fails a disk. The pool may refuse, because another job is running.
+    /// Adds or removes a copy, migrates or grows a volume, or fails a disk and brings it back. The pool may refuse, because
+    /// another job is running.
     async fn change_copies(&self) {
         let name = VOLUMES[self.world.chance(0..2) as usize];
         let disk = self.world.chance(0..DISKS as u64) as usize;
@@ -398,7 +403,8 @@ impl History {
         }
     }
 
-    /// Crashes a copy of the history, and checks it. The copy may continue for a while, and crash again.
+    /// Copies the disks as a crash would leave them now, opens the pool from those copies, and checks it. With `may_continue`,
+    /// the clients sometimes write to that pool, which then crashes a second time.
     fn crash(&self, may_continue: bool) {
         let seed = self.world.chance(0..u64::MAX);
         let stop = if seed.is_multiple_of(5) {
@@ -433,7 +439,8 @@ impl History {
             };
             copy.check_volumes(false).await;
             if may_continue && world.chance(0..CONTINUED) == 0 {
-                // The remains of a batch or a snapshot that the crash has interrupted must not corrupt later ones.
+                // The crash may have interrupted the saving of old data, or the creation of a snapshot. Check that the leftovers
+                // do not corrupt data that is saved later, or later snapshots.
                 (0..WRITERS).for_each(|writer| drop(spawn(copy.clone().write_forever(writer))));
                 if world.chance(0..2) == 0 && !copy.has_failed_device().await {
                     copy.take("later", &VOLUMES, false, None).await;
@@ -453,12 +460,13 @@ impl History {
     }
 }
 
-/// Runs a history. On average, one of `landings` writes to a disk is followed by a crash point.
+/// Runs the random history of `seed`. On average, it checks one simulated crash for every `landings` writes to the disks.
 fn run(disks: Disks, thin: [bool; 2], seed: u64, landings: u64, counts: &Rc<RefCell<Counts>>) {
     let world = SimWorld::seeded(seed);
     let watching = damage::forbid_verdicts();
     world.run(async {
-        // In a full pool the writes to a thin volume fail, which these writers do not expect.
+        // Fill the pool only if both volumes are thick. In a full pool, writes to a thin volume fail, and the writers panic on
+        // any error.
         let is_tight = seed % 4 == 3 && thin == THICK;
         let (pool, events) = pool(&world, &[40; DISKS]).await;
         if let Some(logs) = volume_manager::pool::SmallLogs::of(seed) {
@@ -551,7 +559,8 @@ fn run(disks: Disks, thin: [bool; 2], seed: u64, landings: u64, counts: &Rc<RefC
             history.sleep(if is_tight { 400 } else { 100 }).await;
             history.operate(step).await;
             if has_clone && step >= STEPS * 2 / 3 {
-                // Ignore the result: the command may reach a job that changes the copies, or the clone may be filled already.
+                // Resume the job that fills the clone `y`. Ignore the result: the clone may be filled already, or the command may
+                // reach another job of `y`, such as a migration.
                 drop(jobs::control(&history.pool, "y", JobControl::Resume).await);
             }
         }
@@ -576,7 +585,7 @@ fn run(disks: Disks, thin: [bool; 2], seed: u64, landings: u64, counts: &Rc<RefC
     });
 }
 
-/// The average number of disk writes between two crash points in the tests below.
+/// The average number of writes to the disks between two simulated crashes in the tests below.
 fn landings() -> u64 {
     if random::is_long() { 300 } else { 600 }
 }
@@ -595,8 +604,8 @@ fn every_snapshot_shows_one_instant_and_keeps_it_through_crashes() {
         };
         let has_lost = || counts.borrow().snapshots_lost > 0;
         let seeds = random::seeds(0..100, 4);
-        // Every fourth history has a small snapshot store, and only some of those lose a snapshot.
-        // More histories run until each event has occurred.
+        // Every fourth seed runs in a full pool, and only some of those runs lose a snapshot. Add seeds until a snapshot was lost
+        // and all conditions of `is_enough` hold.
         let more = (seeds.end..100).filter(|seed| {
             if seed % 4 == 3 {
                 !has_lost()
@@ -659,8 +668,8 @@ fn a_seed_gives_the_same_trace_twice() {
     });
 }
 
-/// Runs at least one history of each kind, and further ones until enough crash points are checked. With `RINGFENCE_ONLY_COPIES`,
-/// it runs only the histories of the module `copies`.
+/// Runs random histories until as many crashes are checked as `RINGFENCE_CRASH_POINTS` says. Each seed runs one history with
+/// thick volumes, one with thin volumes, and one of the module `copies`. With `RINGFENCE_ONLY_COPIES`, it runs only the last.
 #[test]
 #[ignore = "takes minutes: cargo xtask sim --snapshots"]
 fn long_run() {

@@ -1,8 +1,8 @@
-//! The model of what a volume and its snapshots may hold. It knows the clients' writes and the operator's commands, and nothing
-//! of stores.
+//! The model of what a volume and its snapshots may hold. It is computed only from the clients' writes and the operator's
+//! commands, and knows nothing of how snapshots are stored.
 //!
-//! Each sector belongs to one writer, whose writes follow each other across all volumes. So a group of snapshots must show, for
-//! each writer, all of its writes up to some point and none after it.
+//! Each sector belongs to one writer, and a writer has only one write in flight across all volumes. So snapshots that are taken
+//! together must show, for each writer, all of its writes up to some point and none after it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -21,7 +21,7 @@ pub(super) struct Write {
     pub(super) number: u64,
 }
 
-/// What is known of the snapshots with one name.
+/// The model of the snapshots that one command takes: one of each of `volumes`, all with the same name.
 #[derive(Clone)]
 pub(super) struct Group {
     pub(super) volumes: Vec<&'static str>,
@@ -44,7 +44,8 @@ pub(super) struct Oracle {
     pub(super) writes: [Vec<Write>; WRITERS],
     pub(super) acknowledged: [usize; WRITERS],
     pub(super) groups: BTreeMap<String, Group>,
-    /// The source of a rollback that was asked for and has not ended, and the snapshot that undoes it.
+    /// While a rollback is requested or running: the name of the snapshot that it restores, and the name of the snapshot that
+    /// keeps the data from before the rollback.
     pub(super) rollback: Option<(String, String)>,
     /// The volume and the bytes that have gone bad on all copies: one block, or without checksums its chunk.
     pub(super) excused: Option<(&'static str, Range<u64>)>,
@@ -55,7 +56,7 @@ impl Oracle {
         std::array::from_fn(|writer| self.writes[writer].len())
     }
 
-    /// Whether the snapshots of a volume may have lost the block at this offset. Damage excuses nothing else.
+    /// Whether the snapshots of `volume` are allowed to have lost the block at this offset. That holds only within `excused`.
     pub(super) fn excuses(&self, volume: &str, offset_bytes: u64) -> bool {
         let excused = self.excused.as_ref();
         excused.is_some_and(|(name, bytes)| *name == volume && bytes.contains(&offset_bytes))
@@ -66,7 +67,8 @@ impl Oracle {
         (self.base, self.writes, self.acknowledged) = (content, Default::default(), [0; WRITERS]);
     }
 
-    /// Whether `found` is the state after some number of each writer's writes, within these bounds.
+    /// Whether `found` shows one instant. That is so if each writer's sectors hold the result of exactly its first n writes, for
+    /// some n from `at_least` to `at_most` of that writer.
     pub(super) fn is_instant(
         &self,
         found: &Content,
@@ -104,7 +106,8 @@ impl Oracle {
         })
     }
 
-    /// Whether each sector has its last acknowledged write, or the one that is under way.
+    /// Whether `found` is allowed as the current data of `volume`. Each sector must hold its last acknowledged write, or the
+    /// write that is in flight.
     pub(super) fn may_be_live(&self, volume: &str, found: &[u64]) -> bool {
         let mut old = self.base.get(volume).cloned().unwrap_or_default();
         old.resize(found.len(), 0);

@@ -68,8 +68,8 @@ impl Case {
         self.v.record().rollback().map_or(0, |it| it.done_bytes)
     }
 
-    /// Begins a resumable incremental transfer on top of the first snapshot. Returns its first ID, and its ID after it was
-    /// resumed.
+    /// Begins to transfer an incremental image to `v`, based on its first snapshot. Then it resumes the transfer once, which
+    /// makes it resumable after a crash and gives it a new ID. Returns the first ID and the new one.
     async fn resumable(&self) -> (Uuid, Uuid) {
         let base = self.v.record().snapshots[0].uuid;
         let first = transfers::increment(&self.pool, "v", base, "next", 0)
@@ -137,7 +137,8 @@ fn a_rollback_continues_at_its_checkpoint_with_its_settings() {
             case.restored_bytes() > 0
         })
         .await;
-        // Whenever the power fails, the data before the stored position is durable.
+        // Cut the power at three moments. The rollback continues at its recorded checkpoint, so the data that it has restored
+        // before the checkpoint must be durable.
         for seed in 0..3 {
             case.after_power_cut(seed, async |case| {
                 until(&case.world, 5, "the job", || {
@@ -161,7 +162,8 @@ fn a_rollback_continues_at_its_checkpoint_with_its_settings() {
                 (job.id(), status.state, status.done_bytes),
                 (id, JobState::Paused, stored_bytes)
             );
-            // This mark survives only if the part before the checkpoint is not written again.
+            // Write the number 7 directly to the disk, in the volume's first sector. The resumed rollback would overwrite it if
+            // it began at the start of the volume, and not at its checkpoint.
             let at = case
                 .v
                 .map()
@@ -228,7 +230,8 @@ fn a_verification_keeps_its_position_and_findings() {
                 "{done_bytes}"
             );
             case.after_power_cut(1, async |case| {
-                // Only a verification that starts again would find this.
+                // Damage a block that was verified before the power cut. A verification that continues at its stored position
+                // does not find this damage.
                 damage(&case, MIB);
                 let [stored] = &Verification::interrupted(&case.pool, &case.v)[..] else {
                     panic!("no stored verification")

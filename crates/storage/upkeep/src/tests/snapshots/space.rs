@@ -1,4 +1,4 @@
-//! The room that snapshots and rollbacks take, and how a store gives it back.
+//! The space that snapshots and rollbacks need, and how a snapshot store shrinks to return space to the pool.
 
 use super::*;
 use volume_manager::pool::snapshots;
@@ -29,8 +29,9 @@ impl Case {
         assert!(live(&self.v).await.unwrap().iter().all(|it| *it == number));
     }
 
-    /// Leaves the snapshot `new`, which holds the number 2. Its chunks, and a piece of the table, are at the end of a store of
-    /// at least 5 MiB. The snapshot `old` takes the rest.
+    /// Grows the snapshot store to at least 5 MiB, with two snapshots. The saved chunks of `old` fill most of the store. The few
+    /// saved chunks of `new`, which hold the number 2, lie at the store's end with a part of the store's table. So they have to
+    /// move if the store is to shrink after `old` is deleted.
     async fn fill_store(&self) {
         self.pool.store_sizes().chunk_bytes = 4096;
         self.take("old").await;
@@ -137,7 +138,8 @@ fn the_room_of_a_deleted_reservation_goes_back_to_the_pool() {
             case.take("s").await;
             case.reserve("reserved").await.unwrap();
             let reserved_bytes = case.store().size_bytes();
-            // After a restart the table learns of the reservation only after a moment. The store must not shrink meanwhile.
+            // For a moment after a restart, the store's table is loaded but does not count the reserved snapshot's space yet. The
+            // store must not shrink in that moment.
             case.after_restart(async |case| {
                 case.world.clock().sleep(Duration::from_secs(30)).await;
                 assert_eq!(case.store().size_bytes(), reserved_bytes);
@@ -227,11 +229,13 @@ fn a_reader_with_an_outdated_table_does_not_give_up_a_snapshot_whose_chunk_has_m
         let hang = Fault::new(Effect::Hang(Some(Duration::from_secs(3))));
         case.world
             .inject(0, hang.on(Operations::READS).range(start..end).once());
-        // The store cannot shrink yet, so the old slot can still be read.
+        // Hold the lock on the store's plexes, so that the store cannot shrink. The chunk's old place then stays readable after
+        // the chunk has moved.
         let _plexes = case.pool.change_plexes(&case.store()).await;
         let moving = async {
             case.world.clock().sleep(Duration::from_millis(100)).await;
-            // As after a failed write to the store, the saver reads the table again.
+            // Drop the store's table from memory, as a failed write to the store does. The saver then loads the table again,
+            // while the reader keeps the old one.
             case.v.snapshots().change(|state| state.store = None);
             case.delete("old").await.unwrap();
             case.world.clock().sleep(Duration::from_secs(2)).await;

@@ -11,7 +11,7 @@ use volume_manager::pool::{jobs, snapshots, transfers};
 mod clones;
 mod crashes;
 
-/// Gives the pool slabs that fit its small disks.
+/// Makes the pool create slabs of 1 to 4 MiB, which fit on the small disks of these tests.
 pub(super) fn use_small_slabs(pool: &TestPool, chunk_bytes: u32) {
     volume_manager::pool::thin::set_sizes(
         pool,
@@ -59,7 +59,8 @@ async fn put(volume: &TestVolume, chunks: std::ops::Range<u64>, number: u64) {
     }
 }
 
-/// The number in each chunk, without the trailing chunks of zeroes. All sectors of a chunk must have the same number.
+/// Reduces the numbers of sectors to one number for each chunk, and drops the zeroes at the end. Asserts that all sectors of a
+/// chunk have the same number.
 fn by_chunk(sectors: &[u64]) -> Vec<u64> {
     let mut chunks = Vec::new();
     for chunk in sectors.chunks((CHUNK / BLOCK) as usize) {
@@ -123,7 +124,7 @@ impl Case {
         done.await.unwrap();
     }
 
-    /// Creates a thin volume that takes every slot that it can get.
+    /// Fills the pool: creates the thin volume `hog`, and writes new chunks to it until a write fails for lack of space.
     async fn fill_pool(&self) {
         let hog = self
             .pool
@@ -386,7 +387,8 @@ fn erasing_is_refused_while_chunks_are_shared_and_then_leaves_no_data_on_the_dis
         assert!(case.v.sanitize_turn().is_none());
         let clone =
             snapshots::create_clone(&case.pool, thin("c", 0, 1, &[]), &clone_of("v", "s")).await;
-        // Only the snapshot has a part of the first secret, and only a freed slot has the third.
+        // After these writes, two chunks with the first secret belong only to the snapshot and its clone. The third secret is
+        // unmapped again, so it remains only in freed slots.
         put(&case.v, 0..2, SECRETS[1]).await;
         put(&case.v, 8..10, SECRETS[2]).await;
         assert_eq!(found().len(), 3);

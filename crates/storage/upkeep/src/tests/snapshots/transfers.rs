@@ -1,4 +1,5 @@
-//! Transfers of images: single cases. [`super::copies`] has random histories with crashes.
+//! Fixed scenarios in which a client transfers an image to a volume. [`super::copies`] has random sequences of operations with
+//! crashes.
 
 use super::*;
 use volume_manager::pool::{TRANSFER_PATIENCE, TransferData};

@@ -1,4 +1,4 @@
-//! New space that is zeroed in the background, and what the filler costs.
+//! New space that is zeroed in the background, and how much I/O and time the filler needs to zero a volume or to fill a clone.
 
 mod failures;
 mod places;
@@ -19,14 +19,15 @@ const SIZES: ZeroingSizes = ZeroingSizes {
     chunk_bytes: CHUNK as u32,
 };
 
-/// Fills the first free space of hard disks with [`OLD`].
+/// Leaves old data in the first `mib` MiB of free space on each hard disk of `on`. It fills a volume there with [`OLD`] or a
+/// slightly higher number, and deletes that volume.
 pub(super) async fn leave_old_data(pool: &TestPool, mib: u64, on: &[&str]) {
     for (number, device) in on.iter().enumerate() {
         let old = pool
             .volume_create(request(&format!("old{number}"), mib, 1, &[device]))
             .await
             .unwrap();
-        // Each disk gets another number, so that copies that are not zeroed differ.
+        // Each disk gets a different number. So the copies of a later volume differ wherever they are not zeroed.
         overwrite(&old, OLD + number as u64).await;
         old.flush().await.unwrap();
     }
@@ -35,7 +36,8 @@ pub(super) async fn leave_old_data(pool: &TestPool, mib: u64, on: &[&str]) {
     }
 }
 
-/// Runs a case on three used hard disks. The volume `v` is not zeroed yet, and its job is paused.
+/// Runs `test` on three hard disks whose free space has old data. The volume `v` is not zeroed yet, and its zeroing job is
+/// paused.
 fn unzeroed(size_bytes: u64, on: &[&str], test: impl AsyncFnOnce(Case)) {
     let world = SimWorld::seeded(7);
     world.run(async {
@@ -125,7 +127,8 @@ impl Case {
         assert_eq!(verified.mismatches, []);
     }
 
-    /// Destroys the first sector of the map in some of its copies.
+    /// Destroys the first sector of the map that says which chunks of `v` are zeroed, and that sector's duplicate. It does so in
+    /// the copies `plexes` of the map.
     async fn damage_map(&self, plexes: std::ops::Range<usize>) {
         let map = self.pool.store_of(&self.v, StoreKind::Zeroing).unwrap();
         until(&self.world, 20, "the map is clean", || {
@@ -220,7 +223,8 @@ fn earlier_data_never_shows_while_a_mirror_grows_moves_and_has_snapshots() {
         put(v, MIB, 1).await;
         v.write_atomic(CHUNK, numbered(2, BLOCK)).await.unwrap();
         case.take("s").await;
-        // The last chunk is filled, and the volume grows within it and beyond it.
+        // The write at 1 MiB has initialized the volume's last chunk, which is partial. The growth extends that chunk, and adds
+        // more.
         pool.volume_grow("v", 3 * MIB + 8192).await.unwrap();
         put(v, 3 * CHUNK, 3).await;
         put(v, 2 * MIB, 4).await;
@@ -331,7 +335,8 @@ fn an_older_server_that_joins_during_a_creation_can_still_take_over() {
     let world = SimWorld::seeded(7);
     world.run(async {
         let (pool, _events) = pool(&world, &[48]).await;
-        // The server joins after the origin was chosen, and before the commit.
+        // The pool calls this closure after it has chosen to zero the volume in the background, and before it commits the volume.
+        // Simulate that a server without that feature joins just then.
         let origin_of = |record: &pool_config::VolumeRecord| {
             pool.withhold([Feature::Zeroing].into());
             Some(pool_config::OriginRecord::zeroes(
@@ -398,8 +403,8 @@ fn a_sparse_clone_of_four_tebibytes_takes_few_operations() {
         let clone = snapshots::create_clone(&pool, request("c", 0, 1, &[]), &source)
             .await
             .unwrap();
-        // Operations of all kinds are numbered, so reads, flushes and timers count too. Filling in batches of 512 MiB would take
-        // 8,192 batches.
+        // The simulation numbers all operations, also reads, flushes and timers. So the range of the numbers seen here counts
+        // them all. A job that walked through the 4 TiB in steps of 512 MiB would need 8,192 steps.
         let operations = Arc::new(parking_lot::Mutex::new(Vec::new()));
         let seen = operations.clone();
         world.observe(move |landing| seen.lock().push(landing.operation));
@@ -450,7 +455,8 @@ fn queued_clones_rest_and_still_serve_their_guests() {
                 .filter(|job| matches!(job.state, JobState::Queued { .. })),
         );
         assert_eq!(queued.len(), 4, "{jobs:?}");
-        // A volume rests only after the next check of its keys, which may come 3 s after its last commit.
+        // The keeper stops scanning an idle volume only after the next check of its keys. That check may come 3 s after the
+        // volume's last commit, so wait a little longer.
         case.world.clock().sleep(Duration::from_secs(1)).await;
         let (clone, began) = (
             case.pool.volume(&queued[3].volume).unwrap(),

@@ -1,17 +1,18 @@
-//! Region logs in the format of version 0.2.0 get their lists of extents while guests write.
+//! Region logs in the format of version 0.2.0 record only whole regions. These tests convert them, while guests write, to the
+//! format that also lists smaller extents.
 
 use super::*;
 use volume_manager::pool::jobs::WhichPlex;
 use volume_manager::pool::{devices, jobs, region_logs};
 
-/// A round size that is just large enough for a region to have more than one extent.
+/// A round volume size that is just large enough for the region log to divide each region into several extents.
 const LARGE_BYTES: u64 = 64 * GIB;
 
 fn has_lists(volume: &Volume<SimDevice>) -> bool {
     volume.record().needs().contains(&"extent-log")
 }
 
-/// A pool in which a server runs 0.2.0, and its volume.
+/// Creates a pool that behaves as if a server ran version 0.2.0, and the mirror `v` with a region log in that version's format.
 async fn old_pool(world: &SimWorld, checksums: bool) -> (TestPool, Arc<Volume<SimDevice>>) {
     let (pool, _) = pool(world, &[65 << 10, 65 << 10, 256]).await;
     pool.withhold([Feature::ExtentLog].into());
@@ -25,7 +26,8 @@ async fn old_pool(world: &SimWorld, checksums: bool) -> (TestPool, Arc<Volume<Si
     (pool, volume)
 }
 
-/// Cuts the power after each write to a disk. The copies must become equal, and have every acknowledged write.
+/// Converts a region log during writes, and cuts the power or kills the daemon after each write to a disk. After the restart, the
+/// copies must become equal, and have every acknowledged write.
 fn crash_at_each_step(checksums: bool, is_detached: bool) {
     const WRITES: u64 = 4;
     let world = SimWorld::seeded(6710);
@@ -133,7 +135,8 @@ fn a_full_configuration_is_reported_and_the_volume_keeps_working() {
     world.run(async {
         let (pool, volume) = old_pool(&world, false).await;
         config_room::fill_up(&pool).await;
-        // Version 0.2.0 kept no reserve in the configuration. Use the reserve up with a long serial number.
+        // This version keeps some space in the configuration in reserve, but version 0.2.0 could fill all of it. Simulate that by
+        // making the volume's serial number as long as fits.
         let serial = volume.record().serial.clone();
         for bits in (0..19).rev() {
             let longer = pool.change_settings(&volume, |record| {

@@ -1,4 +1,4 @@
-//! A copy misses more writes than the missed list holds.
+//! A detached copy misses writes to more ranges than the region log can list. The list then needs an overflow area on the disk.
 
 use super::*;
 use volume_manager::pool::jobs::WhichPlex;

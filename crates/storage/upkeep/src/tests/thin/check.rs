@@ -1,4 +1,4 @@
-//! The check of a pool that is not served, on slabs that lie on several devices.
+//! The offline check of a pool, on slabs that are mirrored or striped over several devices.
 
 use pool_model::check::{DeviceSector, FindingKind, PoolCheck, SectorContent};
 use volume::thin::Geometry;
@@ -48,7 +48,7 @@ async fn assert_finds(world: &SimWorld, disks: &[usize], kind: FindingKind, at: 
     let [finding] = &report.findings[..] else {
         panic!("{report:?}")
     };
-    // A read fails for a whole block.
+    // If the damage makes the sector unreadable, the check reports all sectors of its 4 KiB block.
     let sectors = if ::damage::is_rot() { 1 } else { 4096 / BLOCK };
     let of_block = |it: &DeviceSector| {
         Vec::from_iter((it.sector..it.sector + sectors).map(|sector| DeviceSector {
@@ -63,7 +63,7 @@ async fn assert_finds(world: &SimWorld, disks: &[usize], kind: FindingKind, at: 
     assert_eq!(finding.affects, ["v"]);
 }
 
-/// Checks that a daemon on copies of the disks serves the volume, and names the device with the damage.
+/// Starts the pool on copies of `disks`. Checks that it serves the volume `v`, and repairs the sector `damaged`.
 async fn assert_is_repaired(world: &SimWorld, disks: &[usize], damaged: &DeviceSector) {
     let copy = world.after(Stop::Kill, 1);
     let (pool, events) = restart(&copy, disks).await;
@@ -103,7 +103,7 @@ fn damage_on_one_copy_of_a_mirror_is_no_loss() {
             assert_eq!(checked(&world, &all, &[]).await.stored_bytes, 4 * CHUNK);
             let some = [disk_of(&damaged[0]), 2];
             assert_finds(&world, &some, FindingKind::DamagedCopy, damaged).await;
-            // The daemon agrees with the check.
+            // The check has reported no loss, so a running pool must be able to repair this damage.
             assert_is_repaired(&world, &all, &damaged[0]).await;
             tables.iter().for_each(|sector| damage(&world, sector));
             let on_disk = tables.iter().filter(|it| it.device == damaged[0].device);

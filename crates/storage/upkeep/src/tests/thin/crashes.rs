@@ -1,11 +1,11 @@
-//! A power cut after every write to the disk.
+//! Thin volumes after a power cut, which is simulated after every write to the disk.
 
 use super::*;
 use block::simulation::{Effect, Fault, Operations, Stop};
 use volume_manager::pool::snapshots;
 
-/// Runs `story` on a pool that `setting` has prepared. Then it runs `check` after each possible power cut, with the last number
-/// that the story has passed to `SimWorld::mark` before the cut.
+/// Prepares a pool with `setting`, and runs `story` on it. Then it simulates a power cut after each write of `story`, restarts
+/// the pool, and runs `check`. `check` gets the last number that `story` has passed to `SimWorld::mark` before the cut, or 0.
 fn after_each_write(
     is_hard_disk: bool,
     setting: impl AsyncFn(&TestPool),
@@ -191,7 +191,8 @@ fn a_slab_stays_listed_while_its_entries_are_handed_to_an_heir() {
         snapshots::roll_back(&pool, &volumes, "s", None)
             .await
             .unwrap();
-        // As at the start of a migration, the slab no longer belongs to the group of its reader.
+        // Put `v` into another thin group, as the start of a migration does. `v` still reads the slab, which stays in the old
+        // group.
         let regroup = pool.change_settings(&v, |record| {
             record.thin.as_mut().unwrap().group = Uuid::from_u128(7);
             Ok(())

@@ -111,8 +111,8 @@ fn a_pool_can_keep_all_snapshots() {
     lose_snapshots(Some(GiveUpSnapshots::None), &[]);
 }
 
-/// Fills a pool through the volume `v`, with `whose` as the setting for giving up snapshots. Checks that the `expected` snapshots
-/// are lost.
+/// Writes to the thin volume `v` until the pool is full. `whose` is the pool's setting for which snapshots it may give up to make
+/// room. Checks that exactly the `expected` snapshots are lost, in that order.
 fn lose_snapshots(whose: Option<GiveUpSnapshots>, expected: &[&str]) {
     let world = SimWorld::seeded(5203);
     world.run(async {
@@ -213,7 +213,8 @@ fn zeroes_that_are_written_to_holes_take_no_space() {
         put(&v, 1..2, 1).await;
         take_snapshot(&pool, "v", "s", 1).await;
         put(&v, 3..4, 1).await;
-        // Holes alternate with a shared chunk, an owned one, and one that gets data.
+        // One write covers chunks 0 to 6, and is all zeroes except for chunk 5. Chunk 1 is shared with the snapshot, chunk 3
+        // belongs only to the volume, and the others are holes.
         let mut data = aligned_buffer(7 * CHUNK as usize - 1024);
         data[5 * CHUNK as usize - 512..][..CHUNK as usize].copy_from_slice(&chunk_of(2));
         v.write(512, data.freeze()).await.unwrap();

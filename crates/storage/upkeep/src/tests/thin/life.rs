@@ -128,7 +128,7 @@ fn bad_requests_and_older_servers_are_refused() {
             .volume_create(chunked(256 << 10, thin("v", 256 << 20, 1, &[])))
             .await;
         put(&v.unwrap(), 0..4, 1).await;
-        // Slots are not free while they are zeroed ahead of the writes.
+        // The count may be higher for a moment, because slots that are being zeroed for later writes do not count as free.
         until(&world, 1, "one slot is used", || used_slots(&pool) == 1).await;
         let refusal = pool.volume_grow("v", 1 << 50).await;
         assert!(matches!(refusal, Err(PoolError::InvalidSize { .. })));
@@ -258,7 +258,8 @@ fn a_branch_that_nothing_names_is_merged_into_its_only_child() {
     });
 }
 
-/// How many records the pool has visited to compute its sums over all volumes, and to update the map of thin volumes.
+/// How many records the pool has read so far to update its sums over all volumes, and its map of thin volumes. The tests use this
+/// as a measure of the work for a commit.
 async fn visits(pool: &TestPool) -> u64 {
     pool.lock().await.visited_records() + thin::map(pool).visited_records()
 }
@@ -377,7 +378,8 @@ fn a_write_gets_the_free_slots_of_a_slab_that_is_being_emptied() {
         pool.volume_create(request("rest", mib, 1, &[]))
             .await
             .unwrap();
-        // A slow job takes the only place in the job engine, so that the job that empties the slab stays queued.
+        // The job engine will run only one job at a time. Occupy it with a slow job, so that the job that empties the large slab
+        // stays queued.
         world.add(8192 * MIB, 512);
         add(&pool, &world, 1).await;
         jobs::set_limit(&pool, Some(1)).await.unwrap();
@@ -580,7 +582,7 @@ fn deleted_volumes_and_stores_leave_no_records_and_no_checksums_in_memory() {
             cached.push(memory.usage().cached_bytes);
         }
         assert_eq!(cached, [0; 4]);
-        // The last volume may be remembered until the next deletion.
+        // Skip the last volume, because the pool may keep its record in memory until another volume is deleted.
         let references = Vec::from_iter(records.iter().map(|it| it.strong_count()));
         assert_eq!(references[..3], [0; 3]);
     });

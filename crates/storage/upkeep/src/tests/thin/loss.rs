@@ -11,7 +11,8 @@ use volume_manager::pool::{devices, forecast, recover_keys, repair, servers};
 
 mod crashes;
 
-/// Volumes `a` and `b` share a slab on d0, and `c` has one on d1. The own copies of `a` and `b` are on other disks.
+/// Creates three thin volumes. `a` and `b` share a slab on d0, and `c` has a slab on d1. A thin volume also has small plexes of
+/// its own, which hold no chunks. Those of `a` and `b` are not on d0.
 async fn three_volumes(world: &SimWorld, pool: &TestPool) {
     for (disk, mib) in [(0, 64), (1, 64), (2, 64), (3, 128)] {
         world.add(mib * MIB, 512);
@@ -50,7 +51,8 @@ pub(super) async fn with_three_volumes(world: &SimWorld) -> TestPool {
     pool
 }
 
-/// Kills the daemon, and damages both tables of the slab on d0.
+/// Returns a copy of the disks as after the daemon is killed. In that copy, the table of the slab on d0 is damaged in both places
+/// where the slab stores it.
 fn with_damaged_table(world: &SimWorld, pool: &TestPool) -> SimWorld {
     let extent = volume_manager::pool::thin::slab(pool, 0)
         .unwrap()
@@ -66,7 +68,8 @@ fn with_damaged_table(world: &SimWorld, pool: &TestPool) -> SimWorld {
     after
 }
 
-/// Checks that `a` and `b` have their keys and no data, and that `c` works. Returns the advice for `a`.
+/// Checks the pool while the slab on d0 is unusable: reads of `a` and `b` fail, their keys can still be changed, and `c` works.
+/// Returns the advice that the pool gives the operator for `a`.
 async fn only_readers_stop(pool: &TestPool) -> String {
     for name in ["a", "b"] {
         let volume = pool.volume(name).unwrap();
@@ -86,7 +89,8 @@ async fn only_readers_stop(pool: &TestPool) -> String {
     trouble.advice
 }
 
-/// Checks that `b` waits for an operator after `a` was accepted, and accepts it.
+/// Checks that `b` still asks for `accept-older-data`, although that command was run for `a`. Then it runs the command for `b`,
+/// and returns the volume.
 async fn accept_b(pool: &TestPool) -> Arc<Volume<SimDevice>> {
     let fault = pool.volume_reopen("b").await.unwrap().fault().unwrap();
     assert!(fault.contains("accept-older-data b"), "{fault}");
@@ -258,7 +262,8 @@ fn a_lost_sector_of_a_table_costs_only_its_own_chunks_and_only_when_an_operator_
                 number => assert_eq!(number, chunk + 1),
             }
         }
-        // An unreadable sector costs the whole 4 KiB of the table.
+        // A corrupted sector of the slab's table loses the entries of 30 chunks. An unreadable sector loses the whole 4 KiB block
+        // of the table, which has the entries of all 90.
         assert_eq!(lost, if damage::is_rot() { 30 } else { 90 });
     };
     let world = world.run(async {
@@ -438,7 +443,8 @@ fn a_volume_whose_own_copy_was_reverted_keeps_its_chunks_and_snapshots() {
         next
     });
     world.run(async {
-        // The second start finds the volume waiting already.
+        // Start the pool twice. The first start detects the reverted disk, and the volume must still wait for the operator after
+        // the second start.
         start(&world, &[0, 1, 2, 3], Counters::new()).await;
         let next = world.after(Stop::Kill, 1);
         let (pool, _) = start(&next, &[0, 1, 2, 3], Counters::new()).await;

@@ -1,4 +1,5 @@
-//! Conversions between thick and thin, moves of thin volumes, and slabs under the jobs of ordinary volumes.
+//! Conversions between thick and thin, and migrations of thin volumes. Also resyncs, repairs and the other jobs that treat a slab
+//! like an ordinary volume.
 
 use super::*;
 use volume_manager::pool::jobs;
@@ -92,8 +93,8 @@ fn to(devices: &[&str], rate: Option<u64>) -> Migrate {
     }
 }
 
-/// Begins a move that copies chunk by chunk. Version 0.4.0 always moves like that, and so does a move whose old devices have no
-/// room.
+/// Begins a migration that copies a thin volume chunk by chunk, and not as whole slabs. Version 0.4.0 always migrates like that.
+/// This version also does if the old devices have no room.
 async fn migrate_chunks(pool: &TestPool, volume: &str, request: Migrate) -> JobInfo {
     testing::MOVES_AS_0_4_0.set(true);
     let begun = jobs::migrate(pool, volume, request).await;

@@ -75,7 +75,8 @@ fn a_tenant_loses_its_own_snapshots_before_it_can_fill_the_pool() {
         let other = pool.volume_create(thin("other", 64, 1, &[])).await.unwrap();
         put(&other, 0..10 * CHUNKS, 1).await;
 
-        // Each new volume of the tenant takes room from its snapshots. The snapshot that a backup builds on is given up last.
+        // Each new volume uses 1 MiB of the tenant's quota, so the tenant loses one more snapshot. `s49` is given up before the
+        // older `s3`, because the next incremental backup builds on `s3`.
         for (name, left) in [
             ("acme/a", &["s2", "s3", "s50"][..]),
             ("acme/b", &["s2", "s50"]),

@@ -1,4 +1,5 @@
-//! Tables and maps of an older version get their duplicates, and duplicates move.
+//! An older version stored snapshot tables and the maps of chunks only once in each copy. These tests check that the keeper adds
+//! a duplicate of each, and moves the duplicate when its store shrinks or grows.
 
 use super::*;
 use volume_manager::pool::maps;
@@ -37,8 +38,8 @@ async fn until_converted(world: &SimWorld, pool: &TestPool) {
     .await;
 }
 
-/// Destroys the first copy of the table or map in `stores`, so that only the duplicates are left. Then it starts the pool, and
-/// runs `check`.
+/// On a copy of the disks, destroys the original table or map of each of `stores`, so that only the duplicates are left. Then it
+/// starts the pool from those disks, and runs `check`.
 async fn with_only_duplicates(
     world: &SimWorld,
     pool: &TestPool,
@@ -122,7 +123,8 @@ fn a_conversion_beside_writes_survives_a_power_cut_after_each_write() {
 fn a_store_without_room_keeps_its_reservation_and_is_converted_when_there_is_room() {
     case(&[32], 1, &["d0"], async |case| {
         OLD.withhold(&case.pool);
-        // Its 14 chunks and two pieces fill a store of 1 MiB.
+        // Replace `v` with a volume of 14 chunks. Those chunks and two chunks for the snapshot table fill a store of 1 MiB, so no
+        // room is left for a duplicate of the table.
         case.pool.volume_delete("v").await.unwrap();
         let small = CreateVolume {
             size_bytes: 14 * CHUNK,
@@ -169,7 +171,8 @@ fn duplicates_move_down_when_their_store_shrinks() {
         assert!(case.store().mirror().duplicate().unwrap().offset_bytes > 2 * MIB);
         let recorded = case.store().mirror().duplicate();
         case.delete("old").await.unwrap();
-        // Hold the lock, so that the duplicate moves but its new place cannot be recorded yet.
+        // Hold the volume's snapshot lock. The duplicate of the table then moves, but the store's record cannot get its new
+        // offset.
         let turn = case.pool.keeper().lock_snapshots(case.v.uuid()).await;
         let table = case.v.loaded_store().await.unwrap();
         until(&case.world, 60, "the duplicate has moved", || {

@@ -8,7 +8,8 @@ use volume_manager::pool::repair::RepairAfter;
 use volume_manager::pool::{devices, jobs, repair, snapshots};
 
 impl Case {
-    /// The volume or slab that has the page [`LOST`] of `v`, and the offset there.
+    /// Returns the volume that stores the page at offset [`LOST`] of `v`, and the page's offset in that volume. For a thin `v`
+    /// that volume is a slab, and otherwise it is `v` itself.
     pub(super) fn home_of_page(&self) -> (TestVolume, u64) {
         match self.v.record().thin {
             Some(_) => self.in_slab(&self.v, LOST),
@@ -16,7 +17,8 @@ impl Case {
         }
     }
 
-    /// Damages a page on d0, and fails d1, which has it intact.
+    /// Damages the page at offset `at` of the volume `part` on d0, and then fails d1. The only intact version of the page is then
+    /// on a detached copy.
     async fn strand(&self, (part, at): (TestVolume, u64)) {
         self.until_idle().await;
         let plex = (0..2).find(|plex| self.place(&part, Area::Public { plex: *plex }, at).0 == 0);
@@ -36,7 +38,8 @@ impl Case {
         event(&self.world, &self.events, "the stall", is_stall).await;
     }
 
-    /// Lets the automatic repair rebuild the copy of d1 on d2, until it waits for d1.
+    /// Damages a page on d0 and fails d1, so that the automatic repair begins to rebuild the copy of d1 on d2. Returns when the
+    /// repair has stalled, because only d1 has that page intact.
     async fn stall_repair(&self) {
         let (part, at) = self.home_of_page();
         let anywhere = self.pool.change_settings(&part, |record| {
@@ -151,7 +154,8 @@ fn a_clone_waits_for_the_copy() {
 fn an_automatic_repair_keeps_the_copy_that_has_the_block() {
     thick_and_thin(&["d0", "d1"], async |case| {
         case.stall_repair().await;
-        // The copy is stale in this region, and must supply only the damaged block.
+        // This write makes the detached copy stale in the region of the damaged block. When that copy returns, the repair must
+        // take only the damaged block from it.
         case.v.write(CHUNK, numbered(2, PAGE)).await.unwrap();
         case.bring_back().await;
         assert_eq!(others(&case.v, 1).await, [(CHUNK, Some(2))]);
@@ -226,7 +230,7 @@ fn removing_the_detached_copy_lets_the_write_continue() {
 }
 
 impl Case {
-    /// Waits until a job has filled the region of a byte in the copy at `position`.
+    /// Waits until a job has copied the region with the offset `at` to the copy of `part` that has the index `position`.
     async fn until_copied(&self, part: &TestVolume, position: usize, at: u64) {
         until(&self.world, 120, "the region is filled", || {
             let record = part.record();
@@ -309,7 +313,7 @@ fn a_cancel_verifies_up_to_the_position_of_the_copier_and_everything_if_that_is_
             .await
             .unwrap();
         case.pass(3).await;
-        // It has begun eight regions, and finished none.
+        // The job has begun to copy eight of the nine regions, and has finished none.
         assert_eq!(
             case.v.mirror().stale_count(case.v.record().plexes[1].uuid),
             9

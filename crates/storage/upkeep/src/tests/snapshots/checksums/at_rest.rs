@@ -1,4 +1,5 @@
-//! The conversion of the "checksums at rest" that an earlier version has stored, one for each MiB.
+//! An earlier version stored one checksum for each MiB, called "checksums at rest". These tests check their conversion to
+//! checksums for each block.
 
 use pool_config::{StoreKind, StoreRecord, VerifyRecord};
 use volume::regions::MAX_REGIONS;
@@ -7,7 +8,8 @@ use super::*;
 use volume_manager::pool::integrity;
 use volume_manager::pool::testing::Purpose;
 
-/// A mirror with 3 MiB of ones and their checksums at rest, as docs/on-disk-format.md describes them. No keeper runs.
+/// Runs `test` on a mirror of 3 MiB that is filled with the number 1. Its checksums are written in the earlier format, as
+/// docs/on-disk-format.md describes it. No keeper runs, so nothing converts them yet.
 fn earlier(test: impl AsyncFnOnce(Case)) {
     let world = SimWorld::seeded(1);
     world.run(async {
@@ -127,7 +129,7 @@ fn a_mib_that_fails_them_in_every_copy_is_reported_and_stays_readable() {
         case.after_restart(async |case| {
             case.until_converted().await;
             if !damage::is_rot() {
-                // The read errors of the disks show which block is lost.
+                // The old checksum covers a whole MiB, but the read errors of the disks show exactly which block is lost.
                 assert_eq!(case.state("v").damaged, [page_of("v", None, MIB)]);
                 return assert_eq!(others(&case.v, 3).await, [(MIB, None)]);
             }

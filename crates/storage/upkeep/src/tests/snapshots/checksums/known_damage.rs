@@ -8,7 +8,7 @@ use crate::tests::thin::thin;
 use volume_manager::pool::transfers;
 
 impl Case {
-    /// Damages the page [`LOST`] in all copies, and waits until that is in the record.
+    /// Damages the page at offset [`LOST`] in all copies, and waits until the pool's configuration lists that damage.
     async fn record_damage(&self) {
         let (part, at) = self.home_of_page();
         self.damage_all(&part, at);
@@ -51,7 +51,8 @@ fn damage_outlasts_crashes_while_its_region_is_written() {
 fn a_block_that_was_overwritten_just_before_a_crash_is_good() {
     thick_and_thin(&["d0"], async |case| {
         case.record_damage().await;
-        // The keeper cannot commit, so the record keeps the damage.
+        // Hold the pool's lock, so that the keeper cannot commit. The configuration then still lists the block as damaged after
+        // it is overwritten.
         let _held = case.pool.lock().await;
         for number in [2, 3] {
             case.v.write(LOST, numbered(number, PAGE)).await.unwrap();
@@ -210,7 +211,8 @@ fn a_recovery_names_the_damage_that_it_makes_final() {
 }
 
 impl Case {
-    /// Runs `test` after a recovery without a majority.
+    /// Commits the changes that `pool recover` makes to the volumes when the configuration has lost its majority, but leaves
+    /// their keys valid. Then it restarts the pool and runs `test`.
     async fn after_recovery(&self, test: impl AsyncFnOnce(Case)) {
         let (mut inner, mut changes) = (self.pool.lock().await, Vec::new());
         let config = inner.config().unwrap();
@@ -240,7 +242,7 @@ fn damage_outlasts_a_recovery_until_it_is_overwritten() {
         };
         case.after_recovery(async |case| {
             check(&case).await;
-            // The crash leaves the checksums of this region in doubt.
+            // This write makes the region of the damaged block dirty. So the region's checksums are in doubt after the restart.
             case.v.write(CHUNK, numbered(1, PAGE)).await.unwrap();
             case.after_restart(async |case| {
                 check(&case).await;
@@ -292,7 +294,7 @@ fn a_block_that_a_resync_has_skipped_reads_as_the_text_once_checksums_are_off() 
 fn damage_from_before_a_recovery_keeps_its_data_when_checksums_are_turned_off() {
     summed(2, 1, &["d0"], async |case| {
         case.record_damage().await;
-        // The same bit flips again, so the data is good.
+        // Damaging the block a second time flips the same bit back. The data is then right, but is still listed as damaged.
         case.damage_all(&case.v, LOST);
         case.after_recovery(async |case| {
             case.pass(20).await;

@@ -1,4 +1,5 @@
-//! A map with a damaged page. Each of its sectors has a checksum of its own.
+//! Reading a bitmap, such as the map of a clone's filled chunks, from a damaged page. Each sector of a bitmap has a checksum of
+//! its own.
 
 use volume::bit_sectors::{BitsError, Damage};
 

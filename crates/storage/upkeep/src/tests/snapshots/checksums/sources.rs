@@ -1,4 +1,4 @@
-//! The jobs of thick volumes with a damaged source.
+//! Jobs that copy the data of a thick volume, when blocks of that data are damaged.
 
 use super::*;
 use volume_manager::pool::NewClone;
@@ -67,8 +67,8 @@ fn a_new_copy_gets_each_block_from_a_good_copy_and_a_lost_block_stalls_nothing()
                 case.until_idle().await;
                 case.pass(10).await;
                 assert_eq!(case.state("v").damaged, [page_of("v", None, LOST)], "{job}");
-                // The keeper has repaired the copy that the job has read. The other copy may still be damaged, if nothing has
-                // read it.
+                // The keeper has repaired the damage that the job found in the copy that it read. The other old copy may still
+                // have its damaged block, if nothing has read that block.
                 let found = case.verify("v").await;
                 let most_bytes = if job == "add-copy" || job == "replace" || job == "evacuate" {
                     PAGE
@@ -107,7 +107,8 @@ fn a_guest_heals_a_block_under_a_snapshot_and_a_rollback_brings_the_damage_back(
         let part = case.v.write(LOST, numbered(2, BLOCK)).await;
         assert!(matches!(part, Err(VolumeError::Damaged { .. })), "{part:?}");
         case.v.write(LOST, numbered(2, PAGE)).await.unwrap();
-        // The store's region is still dirty.
+        // Restart while the snapshot store's region with the saved block is still dirty. The block must stay damaged in the
+        // snapshot.
         case.after_restart(async |case| {
             assert_eq!(others(&case.v, 1).await, [(LOST, Some(2))]);
             assert_eq!(damaged_in(&case.v, "s").await, [LOST]);
@@ -141,7 +142,8 @@ fn a_power_cut_at_any_write_of_a_save_leaves_the_block_damaged_in_the_snapshot()
         spawn(async move {
             loop {
                 world.landings(1).await;
-                // Stop once the volume's own region is dirty. The guest's write is then about to repair the block.
+                // Stop crashing once a region of the volume itself is dirty. The old data is saved by then, and the guest's write
+                // is about to replace the damaged block.
                 if saved.get() || !v.mirror().dirty().is_empty() {
                     return;
                 }

@@ -1,4 +1,4 @@
-//! Checksums of thin volumes, and their jobs with a damaged source.
+//! Checksums of thin volumes, and jobs that copy a thin volume with damaged blocks.
 
 use volume::thin::SlabContent;
 
@@ -8,7 +8,7 @@ use crate::tests::thin::{prepare, thin};
 use volume_manager::pool::Convert;
 use volume_manager::pool::{block_checksums, devices, integrity, jobs, moves};
 
-/// A case whose volume is thin, has ones in its first MiB, and has all its checksums.
+/// Runs `test` with a thin volume `v` whose first MiB is filled with the number 1. All its checksums are computed.
 pub(super) fn thin_case(disks: usize, on: &[&str], test: impl AsyncFnOnce(Case)) {
     let world = SimWorld::seeded(1);
     world.run(async {
@@ -39,7 +39,7 @@ impl Case {
             .collect()
     }
 
-    /// The slab and the offset at which a volume has a page.
+    /// Returns the slab that stores the page at offset `at` of a thin volume, and the page's offset in that slab.
     pub(in crate::tests::snapshots) fn in_slab(
         &self,
         volume: &TestVolume,
@@ -239,7 +239,7 @@ fn a_conversion_waits_for_a_detached_copy_that_has_a_lost_block() {
 #[test]
 fn a_relocation_keeps_the_checksums_and_the_damage() {
     thin_case(4, &["d0", "d1"], async |case| {
-        // Another volume shares the slabs. So they cannot move as a whole, and the chunks have to move.
+        // Create another volume in the same slabs. The migration then cannot move whole slabs, and has to copy the chunks of `v`.
         let other = case
             .pool
             .volume_create(thin("w", 1, 2, &["d0", "d1"]))

@@ -1,4 +1,5 @@
-//! Sectors that cannot be read: how long they take, how often they are read, and what they cost without checksums.
+//! Unreadable sectors: how long they delay guests, how often the pool tries to read them, and which data is lost with and without
+//! checksums.
 
 use std::ops::Range;
 
@@ -12,7 +13,8 @@ use super::*;
 const BAD: u64 = MIB / 2 + 5 * PAGE;
 const DELAYS: [Damage; 3] = [Damage::PROMPT, Damage::LATE, Damage::VERY_LATE];
 
-/// Runs a case for each delay, on both kinds of disks. A hard disk does nothing else while it tries to read.
+/// Runs `test` for each delay of a read error in [`DELAYS`] and each value of `checksums`, on sparse files and on hard disks. A
+/// hard disk serves no other request while it retries a bad sector.
 fn each_case(on: &[&str], checksums: &[bool], test: impl AsyncFn(Case, Damage)) {
     for (kind, damage) in [Disks::Sparse, Disks::Hard]
         .into_iter()
@@ -57,7 +59,7 @@ impl Case {
         assert_eq!(self.count(is_trouble), 0, "{:#?}", self.events.all());
     }
 
-    /// Reads the block from both copies, because two reads at a time go to different ones.
+    /// Sends two reads of the page at `at` at once, so that the mirror sends one to each copy. Both must succeed within 6 s.
     async fn read_twice(&self, at: u64) {
         let began = self.world.time();
         let both = futures_lite::future::zip(page(&self.v, at), page(&self.v, at)).await;
@@ -75,7 +77,7 @@ fn a_guest_reads_the_other_copy_and_the_sector_is_rewritten() {
                 case.read_twice(number * CHUNK).await;
             }
             case.until_rewritten(&sector).await;
-            // Reads would avoid a disk that stalls again within 5 s.
+            // Wait before the next bad sector. If the disk stalled again within 5 s, reads would avoid it and miss that sector.
             case.pass(6).await;
             assert_eq!(case.world.failed_sector_reads(0), number);
         }
@@ -139,7 +141,8 @@ fn two_copies_with_different_bad_sectors_heal_each_other() {
         let left = sectors
             .iter()
             .filter(|(disk, it)| case.world.is_unreadable(*disk, it));
-        // Reads may stay on the copy that was healed first.
+        // One bad sector may be left. Once one copy is repaired, all reads may go to it and never find the other copy's bad
+        // sector.
         assert!(left.count() <= 1);
     });
 }

@@ -8,7 +8,8 @@ const PAGE: u64 = 4096;
 const SECTORS: usize = (PAGE / BLOCK) as usize;
 
 impl History {
-    /// Damages a block and overwrites it. The writers must still be running, and the crash points must have been stopped.
+    /// Damages a random written block on all its copies, and overwrites it. Checks that the snapshots lose only that block, or
+    /// without checksums its chunk. The tasks of the writers must still run, and the task that simulates crashes must be stopped.
     pub(super) async fn lose_a_block(&self, events: &Arc<EventList>, chunk_bytes: u64) {
         self.is_paused.set(true);
         until(&self.world, 60, "the writes end", || {
@@ -37,7 +38,8 @@ impl History {
             Some(_) => case.in_slab(&volume, at),
             None => (volume.clone(), at),
         };
-        // Only checksums notice rot.
+        // Silent corruption is the first of `Damage::KINDS`. Choose it only if the volume has checksums, because nothing else
+        // detects it.
         let has_checksums = part.record().has_checksum_areas();
         let kind = Damage::KINDS[self.world.chance(u64::from(!has_checksums)..3) as usize];
         for plex in 0..part.record().plexes.len() {

@@ -1,4 +1,4 @@
-//! The clone with which some histories begin.
+//! Creates the volume `y` as a clone, for the random histories that test the snapshots of a clone.
 
 use super::*;
 use volume_manager::pool::NewClone;
@@ -24,7 +24,7 @@ pub(super) async fn create_clone(
         },
     };
     let original = pool.volume_create(original).await.unwrap();
-    // Numbers that no writer reaches, and a hole at the end.
+    // Give each sector a number that is too large for the test's writers ever to use. Leave the last eighth a hole.
     let mut content: Vec<u64> = (0..size_bytes / BLOCK * 7 / 8)
         .map(|sector| 1 << 40 | sector)
         .collect();

@@ -217,7 +217,7 @@ fn a_clone_that_a_crash_has_left_without_its_map_is_served_once_there_is_room() 
                 Err(error) => panic!("{error}"),
             }
         }
-        // The keeper takes over here, as it does after a restart.
+        // Hand the clone, which has no map yet, over to the keeper. After a real crash, the keeper would find it at the restart.
         testing::start_filling(&case.pool, &clone).await;
         case.world.clock().sleep(Duration::from_secs(60)).await;
         let trouble = case.pool.origin_status(&clone).unwrap().trouble.unwrap();

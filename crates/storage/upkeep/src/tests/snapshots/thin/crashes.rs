@@ -4,11 +4,12 @@
 use super::*;
 use volume_manager::pool::snapshots;
 
-/// The numbers in every volume and snapshot, by name. [`Step::after`] uses one number for each chunk, and [`views`] one for each
-/// sector.
+/// The content of every volume and snapshot, by name. In the expected content from [`Step::after`], each number stands for a
+/// chunk. In the content that [`views`] reads, each number stands for a sector.
 type View = BTreeMap<String, Vec<u64>>;
 
-/// Commands, and single writes that show whether the command before has kept the shared chunks apart.
+/// One step of a test: a command, or the write of one chunk (`Put`). A write after a command shows whether it wrongly changes
+/// another volume or snapshot that shares the chunk.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Put(&'static str, u64, u64),
@@ -47,7 +48,7 @@ impl Step {
         .unwrap();
     }
 
-    /// The expected view after this step, computed without the pool.
+    /// Computes the expected content of all volumes and snapshots after this step, from their content `before` it.
     fn after(self, before: &View) -> View {
         let (mut view, at) = (before.clone(), |volume: &str, name: &str| {
             format!("{volume}@{name}")
@@ -90,7 +91,8 @@ async fn views(world: &SimWorld, pool: &TestPool) -> View {
     view
 }
 
-/// Whether each sector of `found` matches at least one of the views in `of`.
+/// Whether `found` has the same volumes and snapshots as `of[0]`, and each of its sectors holds the number that at least one
+/// element of `of` expects there.
 fn is_mixture(found: &View, of: &[&View]) -> bool {
     let per_chunk = (CHUNK / BLOCK) as usize;
     found.keys().eq(of[0].keys())

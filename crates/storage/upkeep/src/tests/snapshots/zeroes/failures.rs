@@ -1,4 +1,4 @@
-//! Crashes, lost devices and lost maps while new space is being zeroed.
+//! Crashes, lost devices, and the loss of the map of zeroed chunks, while new space is being zeroed.
 
 use super::*;
 use volume_manager::pool::{devices, filling, jobs, servers};
@@ -59,7 +59,7 @@ fn the_map_of_a_mirror_survives_the_loss_of_a_device() {
             case.after_restart(async |case| {
                 put(&case.v, 0, 8).await;
                 if !is_damaged {
-                    // The job does not end while the detached copy still has earlier data.
+                    // The zeroing job must not end while the detached copy on d0 still has the data of a deleted volume.
                     jobs::control(&case.pool, "v", JobControl::Resume)
                         .await
                         .unwrap();
@@ -94,7 +94,8 @@ fn a_damaged_map_stops_only_the_new_space_until_an_operator_decides() {
         unzeroed(MIB, &["d0"], async |case| {
             put(&case.v, 0, 1).await;
             case.finish_zeroing().await;
-            // The first sector of the map ends at 15.75 MiB.
+            // With chunks of 4 KiB, the first sector of the map covers the volume up to 15.75 MiB. So the damage to that sector
+            // affects the write at 11 MiB, and not the one at 16 MiB.
             filling::set_sizes(
                 &case.pool,
                 ZeroingSizes {
@@ -231,7 +232,7 @@ fn after_a_reverted_disk_the_map_counts_only_when_an_operator_says_so() {
 fn after_a_recovery_of_the_configuration_the_map_can_be_accepted() {
     unzeroed(2 * MIB, &["d0", "d1"], async |case| {
         put(&case.v, MIB, 7).await;
-        // Change the records as `pool recover` does, and as if the volume's keys had then been recovered.
+        // Change the records as `pool recover` does. Leave the keys of `v` valid, as if the operator had then recovered them too.
         for volume in case.pool.volumes_and_stores() {
             let distrust = |record: &mut pool_config::VolumeRecord| {
                 record.distrust_stores();
@@ -275,7 +276,8 @@ fn a_recovery_that_keeps_an_older_copy_drops_the_map() {
     });
 }
 
-/// A power cut follows every write to a disk, while a durable volume is created, written, grown twice and zeroed.
+/// Creates a volume with durable writes, writes to it, grows it twice, and lets it be zeroed. Meanwhile it checks a power cut
+/// after each write to a disk, or in a short run after a sample of them.
 #[test]
 fn no_crash_shows_earlier_data_or_loses_a_write() {
     for on in [&["d0"][..], &["d0", "d1"]] {
@@ -356,7 +358,7 @@ async fn check_after_crash(world: &SimWorld, acknowledged: Vec<(u64, u64)>) {
             acknowledged.iter().all(|write| found.contains(write)),
             "{found:?}"
         );
-        // Name the job by its ID, because a resync would be the volume's first job.
+        // Name the zeroing job by its ID. Without an ID, the command would go to the volume's resync, if one runs.
         let id = v.record().origin.as_ref().map(|origin| origin.uuid);
         let _ = jobs::control_of(&pool, "v", id, JobControl::Resume).await;
         until(world, 20, "zeroed", || {

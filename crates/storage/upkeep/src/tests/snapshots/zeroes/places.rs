@@ -1,4 +1,4 @@
-//! Where the map of the zeroed chunks lies, and whose space it may take.
+//! On which devices the pool stores the map of a volume's zeroed chunks, and which free space that map may take.
 
 use super::*;
 use volume_manager::pool::plan::{Plan, Wanted};
@@ -39,7 +39,7 @@ impl Case {
             .unwrap();
     }
 
-    /// Waits until the map is on the devices of `v`, and checks that it stays there.
+    /// Waits until the map of the zeroed chunks is on the same devices as `v`, and checks that it stays there.
     async fn assert_map_follows(&self) {
         until(
             &self.world,
@@ -107,7 +107,7 @@ fn the_map_follows_a_new_copy_and_a_repair() {
 fn a_map_without_room_delays_no_other_step() {
     unzeroed(MIB, &["d0"], async |case| {
         case.allow_all_devices().await;
-        // The keeper does not move a map whose volume has a job.
+        // Give `v` a job that does not end, at 1 byte/s. While `v` has a job, the keeper does not move its map back from d2.
         jobs::add_mirror(&case.pool, "v", &names(&["d1"]), Some(1))
             .await
             .unwrap();
@@ -183,7 +183,8 @@ fn the_new_copy_of_a_map_does_not_queue_behind_other_copies() {
             );
             case.world.clock().sleep(Duration::from_millis(10)).await;
         }
-        // The forecast counts the volume as protected only once its map has two copies. The job of `w` is still running.
+        // The loop ends when the forecast says that `v` would survive the loss of d0. For that its map needs two copies. The map
+        // must have got its second copy while the job of `w` is still running.
         assert_eq!(devices_of(&case.map()).len(), 2);
         assert!(w.record().job.is_some());
     });

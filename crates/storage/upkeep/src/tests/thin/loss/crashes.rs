@@ -1,12 +1,13 @@
-//! A power cut after every write, while an operator continues without a slab or with its older state.
+//! A power cut after every write, while an operator gives up a lost slab, or accepts the older data of a reverted slab.
 
 use super::*;
 use volume_manager::pool::{snapshots, thin};
 
 const DISKS: [usize; 4] = [0, 1, 2, 3];
 
-/// Runs `story` on a pool that is started in `world`. Then it runs `check` after each possible power cut, with the last number
-/// that the story has passed to `SimWorld::mark` before the cut.
+/// Starts the pool in `world`, and runs `story` on it. Then it simulates a power cut after each write, restarts the pool, and
+/// runs `check`. `check` gets the last number that `story` has passed to `SimWorld::mark` before the cut. That number is 0 at
+/// first, and 9 once `story` has ended.
 fn after_each_write(
     world: SimWorld,
     story: impl AsyncFn(&SimWorld, &TestPool),
@@ -42,8 +43,8 @@ fn after_each_write(
     assert!(marks.contains(&0) && marks.contains(&9), "{marks:?}");
 }
 
-/// Returns `a`, and first accepts its older data again if it is not served. It must be served if that command was acknowledged
-/// before the power cut.
+/// Returns the volume `a`. If `a` cannot be read, it first repeats `accept-older-data`. That may be necessary only if the power
+/// cut came before the command was acknowledged, which is when `mark` is below 9.
 async fn accepted_a(pool: &TestPool, mark: u64) -> Arc<Volume<SimDevice>> {
     let a = pool.volume("a").unwrap();
     if get(&a, 0).await.is_ok() {

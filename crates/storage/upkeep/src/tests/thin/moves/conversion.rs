@@ -18,7 +18,7 @@ fn guests_notice_neither_conversion_and_zeroes_take_no_space() {
                 .unwrap();
             let (before, client) = (v.record(), Client::new(&v));
             v.private_region().unwrap().commit(&keys(7)).await.unwrap();
-            // Zeroes that are written take space on the device.
+            // Write zeroes as ordinary data. They take space in the thick volume, and must take none after it has become thin.
             put(&v, 100..140, 0).await;
             (0..2)
                 .filter(|_| is_hard_disk)
@@ -44,7 +44,8 @@ fn guests_notice_neither_conversion_and_zeroes_take_no_space() {
                 .map(|it| it.record().extents().map(|it| it.length_bytes).sum::<u64>())
                 .sum();
             let freed = free_bytes(&pool).await + in_slabs - thick_free;
-            // All but 1 MiB of each own copy is free. The margin allows for a slab that is just being created in that space.
+            // The conversion frees all but 1 MiB of each 16 MiB copy of the thick volume. The bound is lower, because a new slab
+            // that is not listed yet may have taken some of that space.
             assert!(freed >= 11 * MIB * copies as u64, "{freed} of {copies}");
             world.clock().sleep(ms(200)).await;
 

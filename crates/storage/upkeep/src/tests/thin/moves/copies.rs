@@ -1,4 +1,5 @@
-//! No move leaves data with fewer good copies, or fewer tables, than it should have.
+//! Moving the chunks of a thin volume must not reduce their redundancy. A migration or a conversion stalls while a new slab lacks
+//! one of its copies. The pool also replaces the slabs of version 0.2.0, which store their table of chunks once and not twice.
 
 use super::*;
 

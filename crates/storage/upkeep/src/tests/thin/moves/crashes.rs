@@ -3,11 +3,12 @@
 use super::*;
 use volume_manager::pool::{jobs, moves, thin};
 
-/// The volume `v` has these chunks at first. The guest also writes the holes behind them.
+/// How many chunks at the start of the volume `v` are written before the job begins. The guest also writes to the hole after
+/// them.
 const FILLED: u64 = 3;
 const FIRST: u64 = 1000;
 
-/// The block that the guest's write with this number changes. No two are the same.
+/// The index of the block that the guest changes with its write `number`. Each write goes to a different block.
 fn block_of(number: u64) -> u64 {
     number % (FILLED + 1) * (CHUNK / BLOCK) + number / (FILLED + 1)
 }
@@ -51,8 +52,9 @@ async fn check(volume: &Volume<SimDevice>, mark: u64) -> Vec<u64> {
     found
 }
 
-/// Runs `story` on `v`, and cuts the power after each write. After the restart, the job must end without a command and change no
-/// data. `outcome` checks the pool, and returns whether the job has taken effect.
+/// Creates `volume`, and runs `story`, which begins a job. Then it simulates a power cut after each write. After the restart, the
+/// job must end without a command and change no data. `outcome` checks the pool, and returns whether the job has taken effect.
+/// Both results must occur.
 fn cut_everywhere(
     volume: CreateVolume,
     disks: &[usize],
@@ -73,7 +75,7 @@ fn cut_everywhere(
         story(&world, &pool).await;
         jobs_end(&world, &pool).await;
     });
-    // Each crash image runs the rest of the job, which is slow. So only a sample is checked.
+    // After each simulated crash the rest of the job has to run, which is slow. So only a sample of the crashes is checked.
     let stride = if disks.len() == 1 { 8 } else { 30 };
     let mut outcomes = BTreeSet::new();
     world.crashes(0, 1, |crash| {

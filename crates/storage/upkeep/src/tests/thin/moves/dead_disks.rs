@@ -51,7 +51,8 @@ fn a_move_restricts_only_a_volume_that_was_restricted() {
             devices::fail(&pool, "d3").await.unwrap();
             settle(&world, &pool).await;
             assert!(!uses(&pool, "free", "d3").await);
-            // If the volumes are thin, `a` still shares its slabs with `b` when it moves. Afterwards `b` is their only user.
+            // `a` and `b` are restricted to d2 and d3, so the repair could not replace d3. Lift their restrictions in turn. For
+            // thin volumes that tests two cases: `a` still shares its slabs with `b`, and afterwards `b` is their only user.
             for name in ["a", "b"] {
                 assert!(uses(&pool, name, "d3").await, "{name}");
                 moves::restrict(&pool, name, &[]).await.unwrap();

@@ -8,11 +8,12 @@ use super::*;
 use crate::tests::without_quorum::on_config;
 use volume_manager::pool::{devices, jobs, moves, thin};
 
-/// The disk with the own copy of the volume of [`apart`], and the one with its slabs.
+/// The disk on which [`apart`] puts the plex of the volume `v` itself. The slabs with its thin chunks go to the disk [`SLABS`].
 const OWN: usize = 0;
 const SLABS: usize = 3;
 
-/// The volume `v` has one copy, and the number 1 in its first `chunks`.
+/// Creates the volume `v` with one copy, and writes the number 1 to its first `chunks` chunks. Its plex is on the disk [`OWN`].
+/// The emptier disk [`SLABS`] is added afterwards, and so gets the slabs.
 async fn apart(world: &SimWorld, is_thin: bool, chunks: u64) -> (TestPool, Arc<Volume<SimDevice>>) {
     let (pool, _) = thin_pool(world, &[80, 64, 64]).await;
     let request = CreateVolume {
@@ -42,7 +43,7 @@ fn fail(pool: &TestPool, disk: usize) {
     device.unwrap().fail("it has lost power");
 }
 
-/// Brings back the devices that errors have failed.
+/// Removes all injected faults, and brings each failed device online again.
 async fn bring_back(world: &SimWorld, pool: &TestPool) {
     for disk in 0..world.disks() {
         world.clear_faults(disk);
@@ -66,7 +67,7 @@ fn first_extent(volume: &Volume<SimDevice>, plex: usize) -> Extent {
     volume.record().plexes[plex].columns[0].extents[0]
 }
 
-/// Waits for the end of the job, and checks that `v` has changed its kind and has kept its data.
+/// Waits for the end of the conversion. Checks that `v` has changed from thin to thick or the reverse, and has kept its data.
 async fn check_converted(world: &SimWorld, pool: &TestPool, was_thin: bool, chunks: u64) {
     jobs_end(world, pool).await;
     let v = pool.volume("v").unwrap();
@@ -84,8 +85,9 @@ fn a_stuck_atomic_write_has_the_same_outcome_before_and_after_the_switch() {
             world.run(async {
                 let (pool, v) = apart(&world, is_thin, 8).await;
                 begin(&world, &pool, 2 * CHUNK).await;
-                // The write goes to a hole, which the copier would skip. A thick volume finishes a stuck atomic write later. A
-                // thin volume only erases the write's intent, so there the data must reach the disk.
+                // Make an atomic write stuck: errors in the log keep its intent from being erased. The write goes to a hole,
+                // which the conversion would otherwise skip. For a thick volume, the write of the data fails too, and is finished
+                // later. For a thin volume only the log fails, and the data can reach its slab.
                 let at = 40 * CHUNK;
                 if !is_thin {
                     world.inject(OWN, on_extent(Effect::Error, first_extent(&v, 0)));
@@ -136,7 +138,8 @@ fn what_a_returning_device_has_lost_of_the_new_side_is_copied_again() {
             world.run(async {
                 let (pool, _) = apart(&world, is_thin, 24).await;
                 begin(&world, &pool, 8 * CHUNK).await;
-                // The job waits for its next piece, so it gets no error.
+                // The disk fails and returns while the job waits for its rate limit. So the job gets no I/O error, although the
+                // disk has lost the copied data that was not flushed.
                 fail(&pool, disk);
                 world.power_cycle(disk);
                 bring_back(&world, &pool).await;
@@ -157,7 +160,8 @@ fn a_write_that_the_old_side_has_lost_does_not_return_with_the_switch() {
         world.clock().sleep(ms(500)).await;
         fail(&pool, OWN);
         world.power_cycle(OWN);
-        // The guest has not flushed its write, so the disk may have lost it.
+        // Put the old data back, as if the power cycle had lost the guest's write. That is allowed, because the write was not
+        // flushed.
         world.overwrite(OWN, first_extent(&v, 0).offset_bytes, &filled(1));
         bring_back(&world, &pool).await;
         assert_holds(&v, 0..1, 1).await;
@@ -264,13 +268,15 @@ fn no_write_is_lost_while_the_outcome_of_the_switch_is_unknown() {
             client.load(&world, 2, ms(50));
             begin(&world, &pool, 4 * CHUNK).await;
             world.clock().sleep(ms(2000)).await;
-            // The header of the next commit reaches one disk of three.
+            // Let the configuration's writes fail on d1 and d2 after one more write. The header of the next commit then reaches
+            // only one disk of three, so the outcome of that commit is unknown.
             for disk in [1, 2] {
                 world.inject(disk, on_config(Effect::Error).after(1));
             }
             world.clock().sleep(ms(10_000)).await;
             let is_unsettled = pool.lock().await.store().is_unsettled();
-            // The job is not stalled, which shows that the unsettled commit is that of the switch.
+            // The commit with the unknown outcome must be the one that switches the volume between thick and thin. The failure of
+            // any other commit would have stalled the job.
             let job = job_of(&pool, "v").await.unwrap();
             assert!(
                 is_unsettled && !matches!(job.state, JobState::Stalled { .. }),

@@ -1,4 +1,4 @@
-//! The room of thin clones that are filled, and of transfers.
+//! How the pool grants space to thin clones that get a copy of their source's data, and to transfers of images.
 
 use super::room::{has_yielded, leave_free, needed_mib, scattered};
 use super::*;

@@ -1,4 +1,4 @@
-//! The room of increments and of recovery points.
+//! How the pool grants space to incoming data: incremental images, and the recovery points that a replica receives.
 
 use pool_config::{Arriving, Basis, ReplicaRecord};
 use pool_model::Sampler;
@@ -11,8 +11,8 @@ use volume_manager::pool::{snapshots, thin, transfers};
 const BASE: Uuid = Uuid::from_u128(1);
 const POINT: Uuid = Uuid::from_u128(2);
 
-/// Creates a thin replica that is receiving the recovery point [`POINT`]. If `basis` is an earlier point, that point has the
-/// number 5 in four chunks.
+/// Creates a thin replica that is receiving the recovery point [`POINT`]. If `basis` is an earlier recovery point, the replica
+/// has a snapshot for that point, with the number 5 in its first four chunks.
 async fn replica(pool: &TestPool, name: &str, basis: Basis) -> Arc<Volume<SimDevice>> {
     let volume = pool.volume_create(thin(name, 64, 1, &[])).await.unwrap();
     if basis != Basis::Zeroes {
@@ -50,7 +50,7 @@ async fn receive(
     Ok(())
 }
 
-/// Asks for the room of the first 11 MiB of each volume.
+/// Asks the pool whether it has room for a recovery point that changes the first 11 MiB of each of `volumes`.
 async fn admit(
     pool: &TestPool,
     volumes: &[&Arc<Volume<SimDevice>>],

@@ -26,7 +26,7 @@ async fn begin(pool: &TestPool, way: &str) {
                 .unwrap();
         }
         "evacuate" => {
-            // The data goes to the emptiest device.
+            // An evacuation chooses the emptiest device. Fill d2, so that it chooses d1.
             leave_free(pool, "d2", 8).await;
             jobs::evacuate(pool, "d0", rate).await.unwrap();
         }
@@ -34,7 +34,8 @@ async fn begin(pool: &TestPool, way: &str) {
     }
 }
 
-/// The family of `base` on d0, with slabs of its own or with those that `other` uses too.
+/// Creates the thin volume `base`, its snapshot and its clone on d0. With `shares_slabs`, the unrelated volume `other` has chunks
+/// in the same slabs.
 async fn volumes(world: &SimWorld, shares_slabs: bool) -> TestPool {
     let (pool, _) = family(world, 1, &["d0"]).await;
     if !shares_slabs {
@@ -56,11 +57,12 @@ async fn copied(world: &SimWorld, pool: &TestPool, count: usize) {
         pool.volumes_and_stores().iter().filter(is_copied).count() >= count
     })
     .await;
-    // That is time enough for a job to end.
+    // Wait long enough that the job of a copied slab could end, if it did not have to wait for the rest of the move.
     world.clock().sleep(ms(1200)).await;
 }
 
-/// Overwrites chunks, and writes so many new ones that they need another slab.
+/// Writes to `base` and to its clone during a move. It overwrites chunks, and writes so many new ones that they need another
+/// slab.
 async fn use_meanwhile(pool: &TestPool) {
     put(&pool.volume("base").unwrap(), 40..128, 4).await;
     put(&pool.volume("clone").unwrap(), 40..60, 5).await;

@@ -1,4 +1,4 @@
-//! Commands that are refused during a job. Each works after the advice of its error was followed.
+//! Commands that are refused while the volume has a job. Their error advises `job wait`, and each must succeed after that job.
 
 use super::*;
 use volume_manager::pool::{NewClone, NewSnapshot, ZeroingSizes};

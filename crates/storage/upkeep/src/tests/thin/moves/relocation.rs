@@ -3,7 +3,8 @@
 use super::*;
 use volume_manager::pool::{devices, jobs, moves, thin};
 
-/// `base` with the snapshot `s` and its clone `clone`, and `other`, which shares slabs but no chunks with them.
+/// Creates a pool with the thin volume `base`, its snapshot `s`, and the clone `clone` of that snapshot. The volume `other` uses
+/// the same slabs, but shares no chunks with them.
 pub(super) async fn family(
     world: &SimWorld,
     copies: usize,
@@ -51,10 +52,12 @@ fn volumes_that_share_chunks_move_together_and_still_share_them() {
         let job = jobs::migrate(&pool, "clone", to(&["d1"], Some(MIB))).await.unwrap();
         assert_eq!((job.with, job.to), (names(&["base"]), names(&["d1"])));
         world.clock().sleep(ms(1500)).await;
-        // The chunks are copied twice, because they need slabs of their own first.
+        // The job's total counts each of the 48 chunks twice. `other` uses the same slabs, so the chunks first move to separate
+        // slabs on d0. Those slabs are then copied to d1.
         let listed = jobs::list(&pool).await;
         assert!(matches!(&listed[..], [it] if it.volume == "clone" && it.done_bytes > 0 && it.total_bytes == 2 * 48 * CHUNK), "{listed:?}");
-        // Any of the volumes controls the job, and a clone that is made meanwhile joins it.
+        // `base` and `clone` have one job, so a command for either volume controls it. A clone that is created meanwhile moves
+        // too.
         assert_eq!(jobs::control(&pool, "base", JobControl::Pause).await.unwrap().id, job.id);
         assert_eq!(job_of(&pool, "clone").await.unwrap().state, JobState::Paused);
         assert!(matches!(jobs::add_mirror(&pool, "base", &[], None).await, Err(PoolError::Job(JobError::Busy { .. }))));
@@ -309,7 +312,7 @@ fn a_clone_has_the_job_of_its_family_from_the_start() {
             matches!(refused, Err(PoolError::Job(JobError::Busy { .. }))),
             "{refused:?}"
         );
-        // The job survives the deletion of the volume that the command named, and stays resumed.
+        // The migration was begun for `base`. It must continue for `late` after `base` is deleted, and must stay resumed.
         pool.volume_delete("clone").await.unwrap();
         jobs::control(&pool, "late", JobControl::Resume)
             .await
@@ -328,7 +331,9 @@ fn a_clone_has_the_job_of_its_family_from_the_start() {
     });
 }
 
-/// The survey holds the pool's lock while it commits the deletion of an empty slab. A chunk that went there would be lost.
+/// The keeper holds the pool's lock while it commits the deletion of an empty slab. A chunk that was written to the slab
+/// meanwhile would be lost. So the slab must accept no chunks while that lock is held, even if the job that empties it is
+/// cancelled.
 #[test]
 fn a_slab_that_was_being_emptied_takes_no_chunk_during_a_commit() {
     let world = SimWorld::seeded(5760);

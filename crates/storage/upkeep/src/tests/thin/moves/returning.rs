@@ -1,4 +1,4 @@
-//! The ways out of a relocation that cannot end.
+//! What an operator can do when the migration of a thin volume cannot finish: cancel it, or migrate to other devices.
 
 use super::relocation::{check_family, family};
 use super::*;
@@ -31,7 +31,8 @@ fn a_move_whose_devices_are_evacuated_can_be_cancelled_after_its_last_chunk() {
         world.clock().sleep(ms(1500)).await;
         jobs::control(&pool, "v", JobControl::Pause).await.unwrap();
         evacuate(&world, &pool, "d1").await;
-        // The slab that has left d1 has room for the other chunks.
+        // The evacuation has moved the migration's new slab off d1. That slab has room for the remaining chunks, so all can be
+        // copied.
         jobs::control(&pool, "v", JobControl::Resume).await.unwrap();
         world.clock().sleep(ms(20_000)).await;
         let reason = stall_of(&world, &pool, "v").await;
@@ -107,7 +108,8 @@ fn a_new_move_replaces_a_return_that_finds_no_room() {
         pool.volume_create(request("filler", size_mib, 1, &["d0"]))
             .await
             .unwrap();
-        // The guest takes the slots that the chunks have left.
+        // Write new chunks into the slots on d0 that the migration has freed. The chunks that have moved to d1 then find no room
+        // to return.
         let mut chunk = 40;
         while chunk < 64 && v.write(chunk * CHUNK, chunk_of(2)).await.is_ok() {
             chunk += 1;

@@ -14,8 +14,8 @@ pub(super) async fn leave_free(pool: &TestPool, device: &str, mib: u64) {
         .unwrap();
 }
 
-/// The thin volume `v`, with the number 1 in its first `chunks`. Each slab has chunks from all over it. Its snapshot has a few
-/// chunks of its own.
+/// Creates the thin volume `v`, with the number 1 in its first `chunks` chunks. They are written out of order, so each slab has
+/// chunks from all over the volume. The first four are written again after the snapshot `s`, so `s` does not share those.
 pub(super) async fn scattered(pool: &TestPool, chunks: u64, on: &[&str]) -> Arc<Volume<SimDevice>> {
     let v = pool.volume_create(thin("v", 64, 1, on)).await.unwrap();
     for chunk in (0..chunks).map(|it| it * 37 % chunks) {
@@ -102,7 +102,8 @@ fn a_copy_in_place_pauses_takes_no_new_volume_and_is_cancelled_after_a_restart()
         jobs::control(&pool, "v", JobControl::Cancel).await.unwrap();
         jobs_end(&world, &pool).await;
         let verify = volume_manager::pool::jobs::JobName::Verify;
-        // No guest waits for the room, so the old copy is verified before the new one goes.
+        // The cancellation drops the new copy. No guest is waiting for that copy's space, so the pool first verifies the old
+        // copy.
         assert!(events.any(|it| matches!(it, PoolEvent::JobDone { job, .. } if *job == verify)));
         let v = pool.volume("v").unwrap();
         assert_eq!(v.record(), before);
@@ -133,7 +134,7 @@ fn a_job_that_does_not_fit_is_refused_with_the_room_that_it_needs() {
         );
         assert!(jobs::list(&pool).await.is_empty());
 
-        // The room that one job needs is not promised to a second one.
+        // Leave room on d1 for only one migration. The space that the first one will need must not be granted to a second one.
         let other = pool
             .volume_create(thin("other", 64, 1, &["d0"]))
             .await
@@ -255,7 +256,7 @@ fn a_job_gives_its_room_to_the_guests_of_other_volumes_if_they_can_use_it() {
                 true => request("other", 10, 1, &["d0"]),
                 false => thin("other", 10, 1, &["d1"]),
             };
-            // A different chunk size keeps `other` out of the slab group of `v`.
+            // A different chunk size keeps `other` out of the thin group of `v`, so the two volumes share no slab.
             let chunk_bytes = (!is_conversion).then_some(256 << 10);
             let other = pool
                 .volume_create(CreateVolume {
@@ -388,7 +389,8 @@ fn a_move_keeps_its_old_room_from_new_volumes_and_not_from_guests() {
         world.run(async {
             let (pool, events) = thin_pool(&world, &[64, 64]).await;
             let v = pool.volume_create(thin("v", 16, 1, &["d0"])).await.unwrap();
-            // This guest is in a group of its own, on the new device or on the old one.
+            // The volume `guest` has another chunk size than `v`, so it needs slabs of its own. They are on the device to which
+            // `v` moves if `is_undone`, and otherwise on the device that `v` leaves.
             let guest = CreateVolume {
                 chunk_bytes: Some(256 << 10),
                 ..thin("guest", 16, 1, &[if is_undone { "d1" } else { "d0" }])

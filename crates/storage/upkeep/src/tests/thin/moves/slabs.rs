@@ -1,4 +1,5 @@
-//! Slabs are resynchronized, repaired, evacuated and verified as ordinary volumes are, and their thin volumes show that.
+//! Slabs are resynchronized, repaired, evacuated and verified as ordinary volumes are. The status of a thin volume includes that
+//! of its slabs.
 
 use pool_config::{PlexState, RepairAfter};
 
@@ -20,7 +21,7 @@ async fn mirrored(world: &SimWorld, on: &[&str]) -> (TestPool, Arc<Volume<SimDev
 async fn add_third(world: &SimWorld, pool: &TestPool) {
     world.add(64 * MIB, 512);
     add(pool, world, 2).await;
-    // The keys spread to it.
+    // Give the keeper time to add copies of the volumes' keys on the new disk.
     world.clock().sleep(ms(20_000)).await;
 }
 
@@ -99,7 +100,7 @@ fn slabs_leave_a_device_that_is_evacuated_replaced_or_lost() {
                     devices::fail(&pool, "d0").await.unwrap();
                 }
             }
-            // New slabs are made meanwhile.
+            // These writes need new slabs, which are created while the old slabs leave d0.
             put(&v, 40..100, 2).await;
             world.clock().sleep(ms(60_000)).await;
             jobs_end(&world, &pool).await;
@@ -199,8 +200,8 @@ fn a_verification_compares_tables_and_used_slots_and_skips_free_ones() {
     });
 }
 
-/// The first slab has room for one piece of the job. The slots that remain are too few for the next piece, but too many for the
-/// keeper of slabs to add a slab.
+/// The job that fills the clone writes several chunks at once. After its first write, the slab has too few free slots for the
+/// next write. But it has so many that the keeper does not add a slab in advance. The job must still get a new slab.
 #[test]
 fn a_clone_that_is_filled_gets_a_slab_while_its_own_has_a_few_slots_left() {
     let world = SimWorld::seeded(5830);
