@@ -13,7 +13,8 @@ use volume_manager::pool::keeper::{self, DeviceView, position, region_count};
 
 use crate::copier;
 
-/// Whether every device of a plex answers, keeps up and has no abandoned operations.
+/// Whether every device of a plex is usable, has no abandoned (timed-out) operations in flight, and is not being kept out of use
+/// for having delayed writes.
 pub(super) fn is_ready<D: BlockDevice>(
     pool: &Pool<D>,
     snapshot: &DeviceView<D>,
@@ -60,7 +61,8 @@ pub(super) async fn attach_ready<D: BlockDevice>(pool: &Pool<D>, volume: &Arc<Vo
     };
     let mut next = VolumeRecord::clone(&record);
     attach(&mut next);
-    // The volume already tracks the stale regions of these plexes, so no further regions are marked stale.
+    // Pass an empty set of additional stale regions for each plex. The volume has already tracked the writes that these plexes
+    // missed while they were detached.
     let stale: Vec<_> = coming
         .iter()
         .map(|plex| (*plex, Regions::new(region_count(&record), false)))
@@ -101,8 +103,9 @@ pub(super) async fn attach_ready<D: BlockDevice>(pool: &Pool<D>, volume: &Arc<Vo
     }
     known.copying.retry_pass();
     if done.is_ok() && record.job.as_ref().is_some_and(|job| job.repair) {
-        // A pass of the copier copies each region only once. Stop this pass, so that the next one begins with the writes that the
-        // returning copy has missed. That is far less work than finishing the repair's new copy.
+        // The copier copies each region only once in one run (a pass). Stop the current pass, so that the next one begins with
+        // the writes that the returning copy has missed. That is far less work than finishing the new copy that the repair job is
+        // making.
         known.copying.stop_pass();
     }
     drop(known);

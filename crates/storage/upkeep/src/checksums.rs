@@ -24,13 +24,14 @@ use volume_manager::{Pool, PoolError};
 
 /// How often a waiting job checks whether it can continue, and whether it is still wanted.
 const POLL: Duration = Duration::from_secs(1);
-/// How many bytes are marked as unused before the job yields to other tasks.
+/// How many bytes the job marks as unused (needing no checksums) before it yields to other tasks.
 const UNUSED_STEP_BYTES: u64 = 256 << 20;
 
 /// A description of what the job waits for, for its status. `None` if the job has nothing to wait for.
 type Waits = Option<&'static str>;
 
-/// The attachment numbers of a volume's checksum areas. An area gets a new number whenever its checksums are discarded.
+/// The attachment numbers of a volume's checksum areas. An area gets a new number whenever its checksums are discarded, so the
+/// job can tell from these numbers whether its earlier work is still valid.
 fn attachments(record: &VolumeRecord) -> BTreeSet<u64> {
     record
         .plexes
@@ -51,9 +52,11 @@ struct Computation<'a, D> {
 #[derive(Default)]
 struct Progress {
     attachments: BTreeSet<u64>,
-    /// The start offsets of the ranges that were compared while the volume was being filled. They are not compared again.
+    /// The start offsets of the ranges whose copies were compared while the volume still had an origin. The job scans such a
+    /// volume repeatedly until it is filled, and does not compare these ranges again.
     compared: BTreeSet<u64>,
-    /// The ranges in which every copy fails the "checksums at rest", which an earlier version has stored.
+    /// The ranges in which every copy fails its "checksums at rest": the checksums, one for each MiB, that an earlier version of
+    /// ringfence has stored.
     failing: Vec<Range<u64>>,
 }
 
@@ -136,7 +139,8 @@ impl<D: BlockDevice> Computation<'_, D> {
         }
         progress.attachments.clone_from(&before);
         let waits = match record.thin {
-            // A thin volume's own copies have checksum areas only during a conversion, when they hold data too.
+            // A thin volume keeps its data in slabs. Its own plexes have checksum areas only while it is converted between thick
+            // and thin, because they hold data then.
             Some(_) if !before.is_empty() => Some("its conversion"),
             Some(_) => self.wait_for_slabs(&record),
             None if before.is_empty() => None,
@@ -182,8 +186,8 @@ impl<D: BlockDevice> Computation<'_, D> {
         is_waiting.then_some("the checksums of its slabs")
     }
 
-    /// The ranges that are never read before they are written, and so need no checksums. `None` while the table or map that lists
-    /// them is not loaded.
+    /// The ranges that are never read before they are written, and so need no checksums. Returns `None` if they are not known
+    /// yet, because the table of the slab or snapshot store, or the map of filled chunks, is not loaded.
     fn unused(&self) -> Option<Vec<Range<u64>>> {
         let (pool, record) = (self.pool, self.volume.record());
         let from = |start: u64| Vec::from_iter(Some(start..record.plex_bytes()));
@@ -243,7 +247,8 @@ impl<D: BlockDevice> Computation<'_, D> {
                 .min((region + 1) * record.region_bytes)
                 .min(record.plex_bytes());
             let part = missing.start / CHUNK_BYTES * CHUNK_BYTES..at;
-            // The filler gives the unfilled chunks their checksums.
+            // Skip a part with chunks that are not filled from the origin yet. They get their checksums when the filler writes
+            // them.
             if volume
                 .origin()
                 .filled_within(part.clone())
@@ -263,8 +268,9 @@ impl<D: BlockDevice> Computation<'_, D> {
             }
         }
         volume.mirror().store_checksums().await.map_err(&failed)?;
-        // Blocks whose copies differ without a majority stay without checksums. Note their size, so that they do not start the
-        // job again. If checksums were lost during this run, they may lie before its position, and another job must run.
+        // A block stays without a checksum if its copies differ and no version has a majority. Record how many bytes are still
+        // without checksums, so that the keeper does not start this job again for them. Do not record that if checksums were lost
+        // during this run: the run may already have passed those blocks, so another job is needed.
         if integrity::counters(self.pool).lost_bytes == lost_before {
             let left_bytes = volume
                 .mirror()
@@ -310,8 +316,9 @@ impl<D: BlockDevice> Computation<'_, D> {
             if compared.stopped || compared.corrupt.is_empty() || at_rest.is_empty() {
                 return Ok(!compared.stopped);
             }
-            // A checksum at rest covers a whole MiB, and a mismatch never made a read fail. So the data stays readable: report
-            // the ranges, and compare again without those checksums.
+            // Some ranges fail the "checksums at rest" of an earlier version. Each of those checksums covers a whole MiB, and
+            // that version never failed a read because of a mismatch. Keep the data readable here too: report the ranges, and
+            // compare the copies again without the old checksums.
             integrity::note_lost(self.pool, volume, length_of(&compared.corrupt));
             compared
                 .corrupt

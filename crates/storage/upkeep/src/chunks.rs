@@ -13,8 +13,8 @@ use volume_manager::{Pool, PoolError};
 /// The upper limit of [`spare_slots`].
 const SPARE_SLOTS: u64 = 512;
 
-/// Marks a job as stalled with `reason`, and waits until it should try again. A cancellation during the wait ends the wait. An
-/// earlier cancellation does not.
+/// Marks a job as stalled with `reason`, and sleeps for [`RETRY`]. The sleep ends early if the job is cancelled or ended
+/// meanwhile. If the job was already stopped before the call, the sleep lasts its full time, so that the caller does not spin.
 pub(super) async fn stall<D: BlockDevice>(pool: &Pool<D>, job: &Job, reason: String) {
     job.stall(reason);
     let is_stopped = job.check().is_err();
@@ -27,7 +27,8 @@ pub(super) async fn stall<D: BlockDevice>(pool: &Pool<D>, job: &Job, reason: Str
     or(stopped, pool.clock().sleep(RETRY)).await;
 }
 
-/// How many free slots of a group a job leaves to guests, so that they can still write for a while in a full pool.
+/// How many free slots in the slabs of a thin group a job must not use. They are kept for guests, so that guests can still write
+/// for a while in a full pool.
 pub(super) fn spare_slots<D: BlockDevice>(pool: &Pool<D>, group: Uuid) -> u64 {
     let slabs = thin::slabs(pool);
     let slots = slabs
@@ -90,7 +91,8 @@ pub(super) fn reason_of(error: &PoolError) -> String {
     }
 }
 
-/// Selects the chunks to move within the family of `branch`, and names the group of slabs that they move to.
+/// Describes a move of chunks. `what` selects chunks of the family that `branch` belongs to, and `group` is the thin group to
+/// whose slabs they move.
 #[derive(Clone, Copy)]
 pub(super) struct Chunks {
     pub(super) branch: u32,
@@ -98,12 +100,13 @@ pub(super) struct Chunks {
     pub(super) group: Uuid,
     /// Whether the move leaves the [`spare_slots`] of the group to guests.
     pub(super) leaves_spare: bool,
-    /// See [`Keep::copies`].
+    /// The number of copies that the operator wants. The move must not reduce a chunk to fewer good copies than this. See
+    /// [`Keep::copies`].
     pub(super) copies: usize,
 }
 
-/// How many bytes of chunks a job moves in one step. Each step ends with flushes, so a job without a rate limit moves more at a
-/// time than other jobs copy.
+/// How many bytes of chunks a job moves in one step. Each step ends with flushes. To spread their cost, a job without a rate
+/// limit moves four times the usual piece size of a copy job.
 pub(super) fn step_bytes(job: &Job, chunk_bytes: u64) -> u64 {
     let pieces = if job.settings().rate.is_some() { 1 } else { 4 };
     (pieces * job.chunk_bytes()).max(chunk_bytes)

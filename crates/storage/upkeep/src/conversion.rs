@@ -1,7 +1,8 @@
 //! Makes a volume thin or thick.
 //!
-//! A thick volume has its data in its *own copies*, and a thin one in a branch. The *old side* is where the data is now, and the
-//! *new side* is where it is copied to. Guests use the old side until one commit switches to the new one.
+//! A thick volume has its data in its own plexes, here called its *own copies*. A thin volume has its data in the chunks of a
+//! branch, and only tiny own copies. The *old side* is where the data is now, and the *new side* is where it is copied to. Guests
+//! use the old side until one commit, the *switch*, makes them use the new side.
 //!
 //! | step | to thin | to thick |
 //! | --- | --- | --- |
@@ -39,8 +40,8 @@ use copier::{Copier, IN_FLIGHT_BYTES, Incarnations, Target};
 
 /// When a volume becomes thick, its data is checked for zeroes in units of this size.
 const THICK_CHUNK_BYTES: u64 = 64 << 10;
-/// How often a job that lacks room tries again although no slot has become free. Guests may have trimmed the data that it could
-/// not store.
+/// When the pool is full and no slot has become free, the job still tries to copy again at this interval. Guests may have trimmed
+/// the data that did not fit.
 const FULL_RETRY: Duration = Duration::from_secs(300);
 
 fn step_of(record: &VolumeRecord, job: Uuid) -> Option<ConversionStep> {
@@ -110,9 +111,11 @@ async fn copy<'c, D: BlockDevice>(
     copier: &mut Option<Copier<'c, D>>,
 ) -> Result<(), PoolError> {
     let Some(copier) = copier else {
-        // An earlier task may have left the commit of a switch with an unknown outcome. Resolve that first.
+        // An earlier run of this task may have tried to commit the switch to the new side, without learning whether the commit
+        // succeeded. Find that out first.
         drop(pool.settled().await?);
-        // A SANITIZE may have begun just before the job was committed. No further SANITIZE can begin now.
+        // Refuse a volume with an unfinished SANITIZE, which would not erase the data that this job copies. One may have begun
+        // just before the job was committed. None can begin now that the job exists.
         check_not_sanitizing(volume).await?;
         block_checksums::start(volume).await?;
         let chunk_bytes = volume
@@ -149,7 +152,8 @@ async fn copy<'c, D: BlockDevice>(
         has_room: &|bytes| branch.free_slots() >= spare_slots + bytes.div_ceil(chunk_bytes),
     };
     let now = pool.clock().now();
-    // The last step lacked room, and no slot has become free since. Get room first, or this step would read its data in vain.
+    // If the last step failed for lack of free slots and none has become free since, add a slab first. Otherwise this step would
+    // read its data and then fail in the same way.
     if copier
         .lacked_room
         .is_some_and(|(slots, at)| branch.free_slots() <= slots && now < at + FULL_RETRY)
@@ -160,7 +164,8 @@ async fn copy<'c, D: BlockDevice>(
     match advance(pool, volume, job, copier, &target).await {
         Err(PoolError::Device(VolumeError::NoSlot { .. })) => {
             volume.changes().throttle(false);
-            // The keeper of slabs may have given the branch another slab meanwhile. A second new slab would be wasted.
+            // The task in `slabs.rs` may have given the branch another slab meanwhile. Add a slab only if there is still too
+            // little room.
             match (target.has_room)(IN_FLIGHT_BYTES) {
                 true => Ok(()),
                 false => {
@@ -191,7 +196,8 @@ async fn advance<D: BlockDevice>(
     let switched = async {
         let copied = boxed(copier.finish(target)).await;
         let inner = pool.settled().await;
-        // No device can come back online while the pool's lock is held, so this check stays valid until the switch.
+        // A device that comes back online may have lost writes, which `follow_devices` detects. No device can come back while the
+        // pool's lock is held, so the result stays valid until the switch.
         follow_devices(pool, volume, copier);
         copied?;
         moves::switch(pool, inner?, volume, job).await
@@ -214,8 +220,8 @@ fn incarnations<D: BlockDevice>(pool: &Pool<D>) -> Incarnations {
         .collect()
 }
 
-/// Calls [`Copier::follow_devices`]. Only a source with one copy needs handling here: if a mirror loses writes, its volume is
-/// reopened, and the job begins again.
+/// Calls [`Copier::follow_devices`], and tells it which devices hold the only copy of data on the old side. Mirrored data needs
+/// no such handling: if all its copies may have lost writes, the volume is reopened and the conversion begins again.
 fn follow_devices<D: BlockDevice>(
     pool: &Pool<D>,
     volume: &Arc<Volume<D>>,
@@ -241,7 +247,8 @@ async fn give_up<D: BlockDevice>(
     let plexes = pool.change_plexes(volume).await;
     plexes
         .commit(|record| {
-            // The record may already be past the switch, if an earlier commit had an unknown outcome.
+            // Look at the step again: an earlier commit of the switch may have succeeded although its outcome was unknown. The
+            // conversion can no longer be cancelled then.
             record.resume.conversion = record.resume.conversion.and_then(|it| match it.step {
                 ConversionStep::ToThin(_) => None,
                 ConversionStep::ToThick => Some(ConversionRecord {
@@ -262,8 +269,8 @@ async fn give_up<D: BlockDevice>(
     Ok(())
 }
 
-/// Shrinks the own copies of a thin volume, which frees their space. Then it ends the job, or turns it into a relocation if the
-/// volume also has to move.
+/// Shrinks the own copies (the plexes) of a thin volume, because its data is in slabs. That frees their space. Then it ends the
+/// job, or turns it into a relocation if the volume also has to move to other devices.
 async fn shrink<D: BlockDevice>(
     pool: &Pool<D>,
     volume: &Arc<Volume<D>>,
@@ -282,7 +289,8 @@ async fn shrink<D: BlockDevice>(
         pool.clock().sleep(RETRY).await;
         return Ok(());
     }
-    // Erase the part of the own copies that remains. Otherwise it would still hold data after a guest has erased that data.
+    // Erase the beginning of the own copies, which stays allocated after the shrinking. Otherwise old data would remain there
+    // even after a guest has erased it from the thin volume.
     let columns = record
         .plexes
         .iter()

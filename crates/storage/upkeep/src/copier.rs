@@ -32,11 +32,13 @@ const TOGETHER: usize = 8;
 /// More than two regions are copied at the same time only if together they have at most this many bytes to copy. Each region has
 /// several chunks in flight, and a hard disk is faster with few streams.
 const TOGETHER_BYTES: u64 = 16 << 20;
-/// Copied regions become valid with a flush. It starts when this many regions wait for it, or after `FINISH_AFTER`.
+/// A copied region stays stale until the next flush. That flush starts when this many regions wait for it, or after
+/// `FINISH_AFTER`.
 const FINISH_REGIONS: usize = 512;
 const FINISH_AFTER: Duration = Duration::from_secs(1);
 
-/// How many volumes may settle their checksums at the same time without waiting in the queue of jobs.
+/// After a crash, how many volumes may verify their in-doubt checksums at the same time, ahead of the queue of jobs. See
+/// [`Copier::settle_ahead_of_queue`].
 const SETTLING_AT_ONCE: usize = 4;
 
 /// The semaphore that enforces [`SETTLING_AT_ONCE`].
@@ -80,7 +82,7 @@ impl Work {
         }
     }
 
-    /// Whether anything may be copied now.
+    /// Whether there is work that may run now: regions to settle, or regions to copy for a job that is not paused.
     pub(super) fn is_open(&self, job_paused: bool, resync_paused: bool) -> bool {
         !self.unsettled.is_empty()
             || !self.resync.is_empty() && !resync_paused
@@ -113,7 +115,7 @@ enum Step {
     Copy(u32),
 }
 
-/// How a step ended.
+/// The result of a [`Step`] or of a flush. The `u32` values are region numbers.
 enum Ended {
     /// The result of the flush that makes these copied regions valid.
     Finished(Vec<u32>, Result<(), SyncError>),
@@ -135,7 +137,8 @@ struct Copier<'a, D> {
     turns: &'a SettlingTurns,
     volume: &'a Arc<Volume<D>>,
     pass: &'a Pass,
-    /// The regions that this pass has copied or given up. A region that becomes stale again waits for the next pass.
+    /// The regions that this pass has copied, or has failed to copy or settle. A region that becomes stale again waits for the
+    /// next pass.
     tried: BTreeSet<u32>,
     settled: BTreeSet<u32>,
     lost: Vec<Range<u64>>,
@@ -144,7 +147,8 @@ struct Copier<'a, D> {
 }
 
 impl<D: BlockDevice> Copier<'_, D> {
-    /// Up to `count` steps of `job`, in regions that are not `busy`.
+    /// Returns up to `count` next steps for `job`: first regions to settle, then regions to copy. It skips the regions in `busy`,
+    /// which already have a step in flight.
     fn next_steps(&self, job: &Job, busy: &BTreeSet<u32>, count: usize) -> Vec<Step> {
         let work = Work::of(self.volume, &self.volume.record());
         let is_open = |region: &u32| !busy.contains(region) && !self.tried.contains(region);
@@ -206,7 +210,8 @@ impl<D: BlockDevice> Copier<'_, D> {
         if self.next_steps(job, &BTreeSet::new(), 1).is_empty() {
             return;
         }
-        // A queued job begins no region, because guests' writes to that region would go to the stale plexes too.
+        // Wait until the job engine lets the job run, before starting on any region. Once the copying of a region has started,
+        // guests' writes to it go to the stale plexes too, and that should not last while the job is queued.
         if !is_unqueued && (pass.unless_stopped(async { job.ready().await.ok() }).await).is_none() {
             return pass.stop();
         }
@@ -219,7 +224,7 @@ impl<D: BlockDevice> Copier<'_, D> {
         let (mut busy, mut copied) = (BTreeSet::new(), Vec::new());
         let mut flush_at = clock.now() + FINISH_AFTER;
         loop {
-            // Devices that never wait must not keep the thread from its other work.
+            // Yield explicitly: if all I/O completes at once, this loop would otherwise starve the other tasks on the thread.
             yield_now().await;
             if job.check().is_err() {
                 pass.stop();
@@ -259,7 +264,8 @@ impl<D: BlockDevice> Copier<'_, D> {
         }
     }
 
-    /// Clears the stall that an earlier pass has reported, unless this pass has also found data without a valid, readable copy.
+    /// Call this after a region was settled or made valid. It clears the "stalled" state that an earlier pass has reported,
+    /// unless this pass has also found data without a valid, readable copy.
     fn note_progress(&self) {
         let (keeper, volume) = (self.pool.keeper(), self.volume.uuid());
         let is_stalled = keeper.volume(volume).copying.stall().is_some();
@@ -349,8 +355,8 @@ impl<D: BlockDevice> Copier<'_, D> {
         let (job_paused, resync_paused) = paused(self.pool, &record);
         let is_open = Work::of(self.volume, &record).is_open(job_paused, resync_paused);
         let unreadable = merged(self.unreadable);
-        // Unreadable blocks that this pass has newly listed as damaged do not stall the job. The keeper records them next, and
-        // the following pass skips them.
+        // Do not report a stall if all unreadable blocks are in the volume's list of damaged blocks, and this pass has added some
+        // of them. The keeper stores that list next, and the following pass skips those blocks.
         let listed = block::Ranges::from_iter(integrity::damaged_in(self.pool, self.volume));
         let awaits_record = unreadable.iter().all(|it| listed.covers(it))
             && !unreadable.iter().all(|it| was_listed.covers(it));
@@ -396,7 +402,8 @@ pub(crate) async fn copy<D: BlockDevice>(
         unreadable: Vec::new(),
         failure: None,
     };
-    // Nothing may be copied to a plex while a write uses a layout without it.
+    // Wait for the writes that began before the volume's plexes last changed. They do not reach a newly added plex, so copying
+    // their range to it now could copy outdated data.
     volume.drained().await;
     copier.resync().await;
     if let Some(job) = jobs::move_job(pool, volume).filter(|_| !pass.is_stopped()) {
@@ -405,7 +412,8 @@ pub(crate) async fn copy<D: BlockDevice>(
     copier.end(&was_listed);
 }
 
-/// Whether the volume's job is paused or held, and whether its resync is paused.
+/// Returns two flags: whether the job in the volume's record is paused, and whether the volume's resync is paused. The job also
+/// counts as paused while another operation holds it back.
 pub(super) fn paused<D: BlockDevice>(pool: &Pool<D>, record: &VolumeRecord) -> (bool, bool) {
     let job = record
         .job
@@ -470,7 +478,8 @@ pub(super) fn follow_copy_jobs<D: BlockDevice>(
         if job.kind() == JobName::Resync {
             job.set_stall(stall.clone());
         } else if moving.as_ref().is_none_or(|it| it.id() != job.id()) {
-            // The code that ends or cancels the job has its own handle, and records the event.
+            // This job is no longer in the volume's record, so only remove it from the engine's list. The code that ended or
+            // cancelled it records the event.
             job.leave();
         }
     }
@@ -482,7 +491,8 @@ pub(super) fn follow_copy_jobs<D: BlockDevice>(
 /// Ends the job of a volume when everything is copied.
 pub(super) async fn end_job<D: BlockDevice>(pool: &Pool<D>, volume: &Arc<Volume<D>>) {
     if thin::keeps_old_copy(pool, volume) {
-        // Other parts of the same thin volumes are still being copied.
+        // The volume is a slab or a thin volume, and must keep its old copy until the other slabs of its thin group are copied
+        // too. Check again later.
         pool.clock().sleep(Duration::from_millis(500)).await;
         return pool.keeper().wake();
     }
@@ -543,7 +553,7 @@ async fn step_of<D: BlockDevice>(volume: &Volume<D>, step: Step, pace: PassPace<
     }
 }
 
-/// The pace of one job within a pass.
+/// Paces the I/O of one job as the job engine demands, and refuses further I/O once the pass is stopped.
 #[derive(Clone, Copy)]
 struct PassPace<'a> {
     pass: &'a Pass,

@@ -1,6 +1,8 @@
-//! Moves the last chunks out of a sparse slab, so that the keeper of slabs deletes it and its space returns to the pool.
+//! Moves the last chunks out of a sparse (at most half full) slab. The task in `slabs.rs`, the *keeper of slabs*, then deletes
+//! the slab, and its space returns to the pool.
 //!
-//! A slab of version 0.2.0 that has only one table is emptied in the same way, however full it is.
+//! New slabs store their table of chunks twice. A slab from version 0.2.0 may store it only once. Such an *outdated* slab is
+//! emptied in the same way, however full it is.
 //!
 //! The job stores nothing. After a restart the slab is found again if it is still sparse.
 
@@ -25,7 +27,7 @@ use crate::chunks::{self, Chunks, step_bytes};
 
 /// The interval between two checks of the slabs. A slab is emptied if two checks in a row find it sparse.
 const LOOK_EVERY: Duration = Duration::from_secs(15);
-/// How long a slab is left alone after its job has failed, and after an operator has cancelled it.
+/// How long a slab gets no new emptying job: after its job has failed, and after an operator has cancelled its job.
 const REST_AFTER_FAILURE: Duration = Duration::from_secs(3600);
 const REST_AFTER_CANCELLATION: Duration = Duration::from_secs(24 * 3600);
 /// How long the job waits for the deletion of the slab, after its last chunk has moved.
@@ -43,10 +45,11 @@ pub(super) struct SparseSlabs {
     resting: BTreeMap<Uuid, Duration>,
 }
 
-/// Whether the group of a slab can do without it.
+/// Whether a slab can be removed from its thin group. `all` are the slabs of the pool.
 ///
-/// The other slabs must have room for its chunks, and then still have half its size free. With less, the pool would soon add a
-/// slab again. An oversized or outdated slab is always dispensable, because its chunks get new slabs.
+/// The other slabs of the group must have room for its chunks, and then still have half its size free. With less, the pool would
+/// soon add a slab again. Two kinds of slab can always be removed, because new slabs are made for their chunks: one that is far
+/// larger than its group needs, and one from version 0.2.0 that stores its table only once.
 fn is_dispensable<D: BlockDevice>(pool: &Pool<D>, slab: &SlabUsage, all: &[SlabUsage]) -> bool {
     let others = all
         .iter()
@@ -58,7 +61,8 @@ fn is_dispensable<D: BlockDevice>(pool: &Pool<D>, slab: &SlabUsage, all: &[SlabU
         || thin::is_outdated(pool, slab)
 }
 
-/// Whether a slab should be emptied: it is dispensable, and either at most half full or outdated. An empty slab needs no job.
+/// Whether a slab should be emptied. It must be dispensable, and either be at most half full or have the outdated format of
+/// version 0.2.0. A slab that is already empty needs no job.
 fn is_sparse<D: BlockDevice>(pool: &Pool<D>, slab: &SlabUsage, all: &[SlabUsage]) -> bool {
     is_open(slab)
         && ((1..=u64::from(slab.slots) / 2).contains(&used_slots(slab))
@@ -77,13 +81,14 @@ pub(super) fn slab_to_empty<D: BlockDevice>(
     }
     let all = thin::slabs(pool);
     if all.iter().any(|slab| slab.has_one_table) {
-        // Whether such a slab can be replaced depends on the pool's free space, which thick volumes change too. The survey finds
-        // that out in time for the next check.
+        // A slab from version 0.2.0 that stores its table only once is replaced when the pool has room for that. Thick volumes
+        // change the free space too, so ask the task in `slabs.rs` to compute it again before the next check.
         thin::ask_for_survey(pool);
     }
     let mut sparse = Vec::from_iter(all.iter().filter(|slab| is_sparse(pool, slab, &all)));
     if !sparse.is_empty() {
-        // Skip the groups that a relocation is leaving. It keeps their slabs, so that it can be undone.
+        // Skip the thin groups that a relocation is moving chunks out of. Their slabs are kept, so that the relocation can be
+        // undone.
         let volumes = pool.volumes().into_iter();
         let left = BTreeSet::from_iter(
             volumes.filter_map(|it| thin::group_being_left(pool, &it.record())),
@@ -185,13 +190,15 @@ async fn move_out<D: BlockDevice>(
                         "its chunks have moved, but the slab could not be deleted".into(),
                     )));
                 }
-                // The slab stays sealed until the keeper of slabs has deleted it.
+                // All chunks have moved. Wait for the task in `slabs.rs` to delete the slab. Until then the slab stays sealed, so
+                // it gets no new chunks.
                 None => pool.clock().sleep(POLL).await,
             }
             continue;
         };
         let bytes = step_bytes(job, usage.chunk_bytes);
-        // A job that is paused or queued must still notice that guests need the slab.
+        // Limit the wait for the permit. The loop then checks again whether guests need the slab's free slots, even while the job
+        // is paused or queued.
         let Some(Ok(permit)) = pool.clock().at_most(RETRY, job.permit(bytes)).await else {
             continue;
         };
@@ -202,7 +209,7 @@ async fn move_out<D: BlockDevice>(
                 branch,
                 what,
                 group: usage.group,
-                // A slab is emptied only while its group has plenty of room.
+                // No slots need to be kept for guests, because the job is cancelled when the thin group has little room.
                 leaves_spare: false,
                 copies: slab.record().planned_copies(),
             },

@@ -1,7 +1,8 @@
 //! The filler of a volume that has an origin: a snapshot, or zeroes.
 //!
-//! It reads the snapshot for guests, and fills the chunks that their writes wait for. In between it fills all other chunks, as a
-//! job. A filled chunk is then *marked* in the volume's map, and guests may change it.
+//! The filler answers guests' reads of unfilled chunks from the snapshot. It *fills* a chunk by writing the origin's data into
+//! the volume, and first fills the chunks that guests' writes wait for. In between it fills all other chunks, as a job. A filled
+//! chunk is then *marked* in the volume's map of filled chunks, and guests may change it.
 //!
 //! Only the job is paced, paused and queued. One task fills for the guests and for the job, so the job cannot overwrite a chunk
 //! that a guest has changed.
@@ -35,11 +36,12 @@ const TOGETHER: usize = 8;
 /// The most chunks, and the most bytes, that one batch fills for waiting writes.
 const ASKED_CHUNKS: u64 = 128;
 const ASKED_BYTES: u64 = 32 << 20;
-/// How many further chunks are zeroed for a guest that writes sequentially. They share the flushes.
+/// How many chunks are zeroed ahead of a guest that writes sequentially. One round of flushes then covers all of them.
 const AHEAD_CHUNKS: u64 = 8;
 /// The job records its progress this often.
 const CHECKPOINT: Duration = Duration::from_secs(2);
-/// How much of a snapshot is searched for data at a time. The window doubles while it has none.
+/// The least and the most bytes of a snapshot that are searched for allocated data at a time. The window doubles after each
+/// search that finds no data.
 const WINDOW_BYTES: Range<u64> = 1 << 30..256 << 30;
 const WINDOW_RANGES: usize = 256;
 /// The limits of how many bytes are deallocated at a time. The size adapts to the device's speed, so that one deallocation delays
@@ -61,8 +63,8 @@ const LEAST_STEP_BYTES: u64 = 4 << 20;
 /// The volume that has the snapshot, the snapshot, and its size.
 type Source<D> = (Arc<Volume<D>>, Uuid, u64);
 
-/// The copies that must be completely zeroed before the job ends. The list is empty for a clone. It leaves out a copy that a job
-/// is adding.
+/// The plexes that must be completely zeroed before the job ends. There are none if the origin is a snapshot. A new plex that
+/// another job is still adding is left out.
 fn copies_to_zero<'a>(
     record: &'a VolumeRecord,
     origin: &'a OriginRecord,
@@ -86,7 +88,8 @@ struct Filler<'a, D> {
     /// The end offsets of the ranges that were last filled for waiting writes. A write that starts at one of them is sequential.
     asked_ends: RefCell<Vec<u64>>,
     hole_bytes: Cell<u64>,
-    /// After a device has returned, the job waits until this time for a detached copy to be attached. Then it stalls again.
+    /// A failed device that returns makes the stalled job try again. The job then waits until this time for the device's detached
+    /// copy to be attached, before it counts as stalled again.
     retry_until: Cell<Duration>,
     /// When a check last found that the remaining data of a thin clone fits in the pool. `None` if it does not fit, or before the
     /// first check.
@@ -111,7 +114,7 @@ pub(super) async fn run<D: BlockDevice>(pool: &Pool<D>, volume: Arc<Volume<D>>) 
         fitted_at: Cell::default(),
         estimated_until_bytes: Cell::new(origin.data_bytes.unwrap_or(0) / 4),
     };
-    // The origin layer answers the reads of zeroes itself.
+    // Start no readers if the origin is zeroes. The `Origin` layer of the volume answers those reads without the filler.
     let readers = if origin.zeroes_from.is_some() {
         0
     } else {
@@ -198,7 +201,8 @@ impl<D: BlockDevice> Filler<'_, D> {
 
     async fn fill(&self) {
         let (layer, clock) = (self.volume.origin(), self.pool.clock());
-        // A chunk that the job cannot fill does not fail the writes to other chunks.
+        // Track the failures of the job separately from those of fills for guests. A chunk that the job cannot fill must not fail
+        // guests' writes to other chunks.
         let (mut of_guests, mut of_job, mut source) =
             (Trouble::default(), Trouble::default(), None);
         loop {
@@ -213,7 +217,8 @@ impl<D: BlockDevice> Filler<'_, D> {
             }
             let job = filling::job(self.pool, &self.volume, &origin);
             if job.check().is_err() {
-                // The pool is being closed, which may still be undone.
+                // The job was stopped because the pool is being closed. Keep waiting instead of returning, because the closing
+                // may be called off.
                 or(work, clock.sleep(IDLE_RETRY)).await;
                 continue;
             }
@@ -235,8 +240,8 @@ impl<D: BlockDevice> Filler<'_, D> {
                         (of_guests.add(&refusal, clock.now()), refusal.lacks_slot);
                     job.retry_failed();
                     self.show(&job, [&of_guests, &of_job]);
-                    // A guest's write that lacks a slot is refused at once. It waits for a slot outside the gate, and then asks
-                    // again.
+                    // Refuse the waiting writes if the failure has lasted, or at once if a thin clone has no free slot. A write
+                    // that is refused for lack of a slot waits for one without blocking a fence, and then asks again.
                     if of_guests.reason.is_some() || refusal.lacks_slot {
                         layer.requests().refuse_waiters(refusal);
                     }
@@ -305,8 +310,8 @@ impl<D: BlockDevice> Filler<'_, D> {
                 .is_some_and(|it| it.missing_count() == 0)
     }
 
-    /// Does one piece of the work that must not wait in the queue of jobs: loading the map, filling chunks for waiting writes, or
-    /// ending the filling. Returns whether there was such work.
+    /// Does one piece of the work that must not wait in the queue of jobs. That is loading the map of filled chunks, filling
+    /// chunks for waiting writes, or removing the origin once all chunks are filled. Returns whether there was such work.
     async fn serve(&self, origin: &OriginRecord, job: &Job) -> Result<bool, Refusal> {
         match self.volume.origin().filled() {
             None => boxed(filling::load(self.pool, &self.volume)).await?,
@@ -329,8 +334,8 @@ impl<D: BlockDevice> Filler<'_, D> {
 
     /// Waits for a while if a copy may have missed some of the zeroing. Returns whether it has waited.
     ///
-    /// Such a copy still holds data from earlier users of the space. A recovery may continue with that copy, and must then still
-    /// find the origin in the volume's record.
+    /// Such a copy still holds data from earlier users of the space. If the other copies are lost, the pool may be recovered from
+    /// that copy. So the volume's record must keep its origin of zeroes until every copy is zeroed.
     async fn wait_for_copies(&self, origin: &OriginRecord, job: &Job) -> bool {
         let (work, record) = (
             self.volume.origin().requests().next_work(),
@@ -369,7 +374,7 @@ impl<D: BlockDevice> Filler<'_, D> {
             .map(|()| true)
     }
 
-    /// Writes the chunks that guests have asked for.
+    /// Fills the chunks that guests' writes are waiting for. It does not mark them as filled yet.
     async fn write_asked(&self, origin: &OriginRecord, filled: &ChunkSet) -> Result<(), Refusal> {
         let most = ASKED_CHUNKS.min(ASKED_BYTES / filled.chunk_bytes);
         let mut asked = self.volume.origin().requests().take_asked(most as usize);
@@ -419,14 +424,16 @@ impl<D: BlockDevice> Filler<'_, D> {
             .collect()
     }
 
-    /// Writes whole chunks below the origin layer.
+    /// Fills whole chunks, by writing to the layer below the origin layer. If `has_data` is true, it copies them from the
+    /// snapshot. Otherwise it deallocates them, so that they read as zeroes.
     async fn write(
         &self,
         origin: &OriginRecord,
         bytes: Range<u64>,
         has_data: bool,
     ) -> Result<(), Refusal> {
-        // The filler does not wait for a free slot. So a full pool stalls the job, and gives up no snapshot for it.
+        // Write as a guest that never waits for a free slot. A full pool gives up snapshots only for writes that wait, so it
+        // stalls this job instead.
         let (below, writer) = (self.volume.thin(), Writer::Guest(&|| false));
         let written = match has_data {
             true => {
@@ -480,8 +487,8 @@ impl<D: BlockDevice> Filler<'_, D> {
         let ran = in_background(self.write_missing(origin, job, &filled)).await;
         let _busy = job.hold();
         if !self.written.borrow().is_empty() {
-            // Also fill the chunks that writes wait for, so that they share the flushes. An error is ignored here: the writes ask
-            // again, and get the error then.
+            // Also fill the chunks that guests' writes wait for, so that the flushes of `mark` below cover them too. An error is
+            // ignored here: those writes ask again, and get the error then.
             let _ = self.write_asked(origin, &filled).await;
         }
         let has_marked = in_background(self.mark(origin)).await?;
@@ -557,7 +564,7 @@ impl<D: BlockDevice> Filler<'_, D> {
         Ok(())
     }
 
-    /// Deallocates the beginning of a hole, and returns where the rest begins.
+    /// Deallocates the beginning of `hole`, a range in which the origin has no data. Returns the offset of the part that is left.
     async fn deallocate_some(
         &self,
         origin: &OriginRecord,
@@ -593,7 +600,7 @@ impl<D: BlockDevice> Filler<'_, D> {
         let (ranges, known_until) = found.await?;
         let end_of = |end: u64| end.next_multiple_of(chunk_bytes).min(window.end);
         let mut data = Vec::new();
-        // If the list is incomplete, the chunk in which it ends counts as data.
+        // If the search stopped at `known_until` before the end of the window, treat the chunk at that offset as data.
         for range in ranges.into_iter().chain(known_until.map(|at| at..at + 1)) {
             push_range(
                 &mut data,
@@ -604,7 +611,8 @@ impl<D: BlockDevice> Filler<'_, D> {
     }
 
     /// Fails if the remaining data of a thin clone does not fit in the pool. The job then stalls, and leaves the free space to
-    /// guests. Returns false if the caller must first serve the guests, and then check again.
+    /// guests. Returns true if the job may continue. Returns false if the check is not finished, because a guest's write
+    /// interrupted it or the remaining data had to be estimated again. The caller then tries again.
     async fn check_room(&self, origin: &OriginRecord, filled: &ChunkSet) -> Result<bool, Refusal> {
         let pool = self.pool;
         let is_recent = |at: Duration| pool.clock().now() < at + CHECK_EVERY;
@@ -616,8 +624,9 @@ impl<D: BlockDevice> Filler<'_, D> {
             return Ok(false);
         };
         let record = self.volume.record();
-        // The estimate of the remaining data becomes too low over time: chunks that guests write count as progress, and the
-        // estimate's error stays while the remainder shrinks. So estimate again if the worst case would not fit.
+        // The estimate of the data that is left to fill becomes too low over time: chunks that guests write are subtracted from
+        // it too, and its initial error stays while the remainder shrinks. So estimate again if the pool could not hold the worst
+        // case, in which every unfilled chunk has data.
         if let Some(thin) = record.thin
             && moves::stored_bytes(pool, &thin) > self.estimated_until_bytes.get()
             && moves::check_rest_fits(
@@ -684,8 +693,9 @@ impl<D: BlockDevice> Filler<'_, D> {
         *zip(result.get_or_init(|| work), serving).await.0
     }
 
-    /// Adds a slab for a thin volume that has lacked slots for a second, if `may_add` is true. The keeper of slabs adds none
-    /// while a few slots are free, but a piece needs all of its slots at once.
+    /// Adds a slab for a thin volume whose filling has lacked free slots for a second, if `may_add` is true. The task in
+    /// `slabs.rs` adds no slab while a few slots are still free. But the filler writes several chunks at once, and needs a slot
+    /// for each.
     async fn provide_slots(&self, trouble: &Trouble, lacks_slot: bool, may_add: bool) {
         let pool = self.pool;
         let has_lasted = |since: Duration| pool.clock().now() >= since + Duration::from_secs(1);
@@ -714,11 +724,12 @@ impl<D: BlockDevice> Filler<'_, D> {
     }
 }
 
-/// A series of failures.
+/// A series of consecutive failures of the filler. `since` is the time of the first.
 #[derive(Default)]
 struct Trouble {
     since: Option<Duration>,
-    /// The reason to report. It is set when the failures have lasted for [`PATIENCE`], or at once for a final failure.
+    /// The reason to report. It is set when the failures have lasted for [`PATIENCE`], or at once for a failure that only an
+    /// operator can repair.
     reason: Option<String>,
     /// Whether `reason` is a full pool.
     lacks_slot: bool,

@@ -1,4 +1,5 @@
-//! Repairing the replicas of private regions in place if their device works, and rebuilding them elsewhere if it is lost.
+//! Repairs the replicas of each volume's keys (its private region). A stale replica is rewritten in place if its device works,
+//! and is rebuilt on another device if its device is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,9 +22,10 @@ use volume_manager::{Pool, PoolError};
 
 /// How long a replica may be stale on a device that hangs, before another one is created elsewhere.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// A private region that stays busy for longer is checked in a later scan.
+/// How long a check waits for a private region that is busy. After this time it gives up, and a later scan checks again.
 const BUSY: Duration = Duration::from_secs(5);
-/// How many volumes have their keys repaired at once. They share their commits, and leave the disks time for guests and fences.
+/// How many volumes have their keys repaired at once. Concurrent repairs share commits of the configuration. The limit leaves the
+/// disks time for guests and fences.
 const REPAIRS_AT_ONCE: usize = 32;
 /// A repair that takes longer than this may be hanging, and no longer counts towards [`REPAIRS_AT_ONCE`].
 const REPAIR_TURN: Duration = Duration::from_secs(2);
@@ -37,8 +39,8 @@ impl Default for RepairTurns {
     }
 }
 
-/// The replicas that are not on the devices that an operator has named for the keys. They stood in for a named device while it
-/// was missing. The list is empty unless a named device is usable and has no replica.
+/// An operator can name the devices for a volume's keys. While a named device is missing, a replica on another device stands in.
+/// This returns those stand-in replicas, but only if one can move back: a named device must be usable and have no replica.
 fn off_named_devices<D: BlockDevice>(snapshot: &DeviceView<D>, record: &VolumeRecord) -> Vec<Uuid> {
     let has = |device: &Uuid| record.keys.iter().any(|keys| keys.extent.device == *device);
     let is_free = |device: &Uuid| {
@@ -71,7 +73,7 @@ pub(super) async fn look_after<D: BlockDevice>(
     if let Some(are_well) = check_keys(pool, &volume, false).await {
         return are_well;
     }
-    // No lock of the volume is held during this wait.
+    // Wait for a turn to repair. `check_keys` has released the volume's locks, so this wait blocks no other work on the volume.
     let turn = turns.0.acquire().await;
     let end_turn = async {
         pool.clock().sleep(REPAIR_TURN).await;
@@ -95,8 +97,9 @@ async fn check_keys<D: BlockDevice>(
     if !snapshot.has_pool() {
         return Some(false);
     }
-    // A change of the replicas was interrupted, or a commit failed and its caller did not retry. Nothing can be committed
-    // until the region is reopened, and no other caller may come for a long time.
+    // The state of the keys is unknown: a change of the replicas was interrupted, or a commit failed and its caller did not
+    // retry. No keys can be committed until they are read again from the replicas. Do that here, because the next command that
+    // would do it may be a long time away.
     if region.is_unsettled() == Some(true) {
         let there = keys_replicas(&snapshot.devices, &volume.record(), &volume.map());
         let settled = async {
@@ -120,8 +123,8 @@ async fn check_keys<D: BlockDevice>(
     let Some(Ok(mut health)) = or(async { Some(region.health_now().await) }, busy).await else {
         return Some(false);
     };
-    // A replica on an unusable device counts as stale. The next commit of the keys would detect that too, but another device may
-    // be lost before then.
+    // Count a replica on an unusable device as stale now, so that it is repaired early. Otherwise that would be noticed only at
+    // the next commit of the keys, and another device may be lost before then.
     for info in &mut health {
         if info.health == ReplicaHealth::Current
             && let Some(problem) = info.device.and_then(|device| snapshot.unusable(device))
@@ -148,7 +151,7 @@ async fn check_keys<D: BlockDevice>(
         .iter()
         .any(|keys| !members.contains(&keys.uuid) && !in_job(&keys.uuid));
     let lost = note_lost_keys(pool, &record, &health, pool.clock().now());
-    // A commit that was just in progress may have failed.
+    // Ask again whether the state of the keys is known. A commit may have failed while this function waited above.
     let is_settled = region.is_unsettled() == Some(false);
     let are_in_place = well == health.len()
         && !leftover
@@ -166,7 +169,8 @@ async fn check_keys<D: BlockDevice>(
         Ok(true) => {
             known.keys.forget_failures();
             if snapshot.computers.exist() || volume.record().keys.len() == 2 {
-                // Take the next step at once. Until then the keys may need both of two servers, or both of two disks.
+                // Take the next step at once. Between two steps the keys may have only two replicas, and the loss of either
+                // server or disk would then cost them their majority.
                 known.keys.check_now();
             }
         }
@@ -228,7 +232,8 @@ async fn repair_step<D: BlockDevice>(
             .and_then(|device| snapshot.devices.get(&device))
             .is_some_and(|device| device.abandoned() == 0);
         let hung = device.is_some_and(|device| pool.keeper().hangs(device));
-        // A fence has to wait for a running repair. So a replica on a slow disk is repaired only if the majority needs it.
+        // A fence has to wait for a running repair, and a repair on a slow disk takes long. So a replica on a slow disk is
+        // repaired only if the other replicas are no majority without it.
         let can_wait = device
             .and_then(|it| snapshot.devices.get(&it))
             .is_some_and(|it| it.is_avoided())
@@ -253,7 +258,8 @@ async fn repair_step<D: BlockDevice>(
             dead.push(info.uuid);
         }
     }
-    // First remove what an interrupted change left behind, so that the record matches the members.
+    // First remove the replicas that the volume's record lists, but that are neither members of the private region nor part of a
+    // job. An interrupted change has left them behind.
     let members: BTreeSet<Uuid> = health.iter().map(|info| info.uuid).collect();
     let job = record.job.as_ref();
     let leftovers: Vec<Uuid> = record
@@ -284,8 +290,9 @@ async fn repair_step<D: BlockDevice>(
             .any(|it| it.uuid == *replica && it.health == ReplicaHealth::Current)
     };
     if snapshot.computers.exist() {
-        // The first in the list is removed first. Put stale replicas first, and then those on a server that is being removed.
-        // That server may already be down, unnoticed, so its replica must not be one of the last two.
+        // The first replica in `dead` is removed first. Put stale replicas first, and then those on a server that is being
+        // removed. That server may already be down without the pool knowing. If its replica were one of the last two, the keys
+        // would have no majority.
         let is_open = |replica| {
             device_of(replica)
                 .and_then(|it| snapshot.records.get(&it))
@@ -293,7 +300,8 @@ async fn repair_step<D: BlockDevice>(
         };
         dead.sort_by_key(|replica| (is_current(replica), is_open(*replica)));
     }
-    // If all replicas are healthy, one that stands in for a named device moves back to a named device, and nowhere else.
+    // If all replicas are healthy, move one replica from a stand-in device back to a device that the operator has named for the
+    // keys. It is treated as dead for that purpose, and its replacement may go only to a named device.
     let away = if dead.is_empty() && members.len() >= usize::from(record.keys_wanted) {
         off_named_devices(&snapshot, record)
     } else {
@@ -303,8 +311,8 @@ async fn repair_step<D: BlockDevice>(
     let good = members.len() - dead.len();
     let new = change.place(record, good, &dead, !away.is_empty()).await?;
     let Some(new) = new else {
-        // No new replica was placed. If there are enough good ones, remove a dead one: it was left behind by a job, and only
-        // raises the number that a majority needs.
+        // No device could take a new replica, or none is needed. If there are enough good replicas, remove a dead one. It is a
+        // surplus replica that a job has left behind, and only raises the number that a majority needs.
         if let Some(gone) = dead.first()
             && record.job.is_none()
             && good >= snapshot.computers.keys_wanted(record.keys_wanted).max(1)
@@ -318,8 +326,8 @@ async fn repair_step<D: BlockDevice>(
                 |gone: &&Uuid| device_of(**gone).is_some_and(|it| computers.gives_keys_up(it));
             let mut gone = dead.iter().find(is_given_up);
             if gone.is_some() && !computers.is_spread() {
-                // The keys are moving back to one server. If that server has a dead replica, remove it first. Otherwise the
-                // majority would need it in the last steps.
+                // The keys are moving from several computers back to one server. If that server has a dead replica, remove it
+                // first. Otherwise, once the other computers' replicas are gone, a majority would need the dead replica.
                 gone = dead.first();
             }
             let leaves_majority = |gone: &&Uuid| {
@@ -336,12 +344,13 @@ async fn repair_step<D: BlockDevice>(
             }
             return Ok(gone.is_some());
         }
-        // With two replicas, the majority needs both. So the second one only adds a risk if it is dead, or if it is on a
-        // tiebreaker beside the only disk. It is removed below.
+        // With two replicas, the majority needs both. So one replica is safer than two if the second is dead, or is on a
+        // tiebreaker while the pool has only one disk. The code below removes such a second replica.
         let unneeded = unneeded_keys(&snapshot, record);
         let is_unneeded = unneeded.iter().any(|gone| dead.contains(gone));
         let is_dead = away.is_empty() && record.job.is_none();
-        // No other server reaches a tiebreaker, so a shared pool is better off with only the copies on its disks.
+        // In a pool of shared disks, only this server reaches the tiebreaker, so a replica there is useless after a failover.
+        // Remove it if at least two good replicas remain.
         if let Some(gone) = unneeded.iter().find(|gone| dead.contains(gone))
             && snapshot.is_shared
             && good >= 2

@@ -69,8 +69,8 @@ use task::Key;
 
 /// The shortest pause between two scans.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(2);
-/// The pause after a scan lasts this many times as long as the scan took. The tasks run during the pause, and one of them may be
-/// holding the pool's lock.
+/// The pause after a scan lasts this many times as long as the scan took. The keeper's tasks run only between scans, and must get
+/// enough time, because one of them may be holding the pool's lock.
 const TASKS_SHARE: u32 = 4;
 /// The longest pause between two scans under load. A write may be waiting for the next scan.
 const LONGEST_PAUSE: Duration = Duration::from_millis(50);

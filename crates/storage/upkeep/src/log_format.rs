@@ -1,7 +1,9 @@
 //! Changes the format of a volume's region log.
 //!
-//! The log gets its lists of active extents and missed ranges once all servers are upgraded, and overflow areas when it needs
-//! them. A volume that no longer has a log loses both, so that older versions can read its record again.
+//! A region log gains two optional parts. It gets lists of the extents that are being written and of the ranges that a copy has
+//! missed, once all servers run a version that reads those lists. It gets overflow areas when a long outage of a copy needs more
+//! room for missed ranges. When a volume no longer has a log, both parts are removed from its record, so that older versions can
+//! read the record again.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -78,7 +80,7 @@ async fn change<D: BlockDevice>(
     if !overflow::lacking(volume).is_empty() {
         return Ok(overflow::add(pool, volume).await?);
     }
-    // No log is created or dropped under this lock.
+    // Lock the volume's plexes, so that its region log is neither created nor dropped until the commit is done.
     let plexes = pool.change_plexes(volume).await;
     let wanted = region_logs::wanted_extent_bytes(pool, volume);
     let commit = plexes.commit_shared(move |record| {

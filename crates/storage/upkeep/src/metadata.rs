@@ -22,7 +22,7 @@ pub(super) fn is_verification_due(next: &Cell<Option<Duration>>, now: Duration) 
     is_due
 }
 
-/// Records an event for each repair that a device has noted.
+/// Records an event for each repair of metadata, such as a label or a region log, that was made on a device since the last call.
 pub(super) fn record_repairs<D: BlockDevice>(pool: &Pool<D>, view: &DeviceView<D>) {
     for device in view.devices.values() {
         for (metadata, problem) in device.take_repairs() {

@@ -41,7 +41,8 @@ impl QueueAttempts {
 
 /// Starts the next queued job of a volume that can begin. Returns true when the volume has no queued job.
 ///
-/// Queued commands start strictly in order. Any other job may pass one that cannot begin.
+/// The jobs that operators' commands have queued start strictly in order. A job of another kind, which adds a missing copy or
+/// leaves a device, may start before an earlier job that cannot begin.
 pub(super) fn scan<'a, D: BlockDevice>(
     pool: &'a Pool<D>,
     queues: &'a QueueAttempts,
@@ -101,7 +102,7 @@ pub(super) fn scan<'a, D: BlockDevice>(
                 .get(&it.job.uuid)
                 .is_none_or(|delay| delay.is_over(now))
         });
-        // Commands go last, because the other jobs restore redundancy or empty a device.
+        // Prefer the jobs that restore redundancy or empty a device to those that operators' commands have queued.
         due.min_by_key(|it| matches!(it.work, QueuedWork::Command { .. }))
     };
     if let Some(next) = next {
@@ -131,7 +132,8 @@ async fn try_queued<D: BlockDevice>(
     };
     let delay = failed.entry(job).or_default();
     if is_busy(&error) {
-        // The job waits for that of a related thin volume, which may end at any time. So keep the delay short.
+        // The job waits for the job of a related thin volume, which may end at any time. Reset the backoff, so that the retry
+        // delay stays short.
         delay.worked();
     }
     delay.failed(pool.clock().now());

@@ -1,4 +1,5 @@
-//! Moves the chunks of a family to the slabs of its new group, and then the own copies of its volumes.
+//! Relocation: moves a family of thin volumes to other devices. First its chunks move to the slabs of a new thin group. Then the
+//! volumes' *own copies* move: the small plexes that a thin volume has outside the slabs.
 //!
 //! | step | a crash after it leaves |
 //! | --- | --- |
@@ -7,8 +8,9 @@
 //! | 3. an ordinary job moves the own copies and the keys of each volume | those jobs |
 //! | 4. commit: no volume has the job | the volumes after the job |
 //!
-//! A new clone gets the job in the commit that creates the clone. So all volumes of a family always have the same job, and none
-//! of them is converted meanwhile. The job can be [cancelled](moves::turn_back) until its last step.
+//! A clone that is created during a relocation gets the relocation's job in the commit that creates it. So all volumes of a
+//! family always have the same job, and none of them can start a conversion to thick meanwhile. The job can be
+//! [cancelled](moves::turn_back) until its last step.
 //!
 //! A move that ends with a single copy has [other steps](whole_slabs).
 
@@ -35,7 +37,7 @@ use crate::chunks::{self, Chunks, reason_of, step_bytes};
 const POLL: Duration = Duration::from_millis(100);
 /// How long the job waits for other work before it counts as stalled.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How many volumes start the jobs of their own copies with one commit.
+/// The most volumes whose own copies (their plexes outside the slabs) start to move with one commit.
 const VOLUMES_TOGETHER: usize = 32;
 
 /// The result of one round of the job.
@@ -140,7 +142,8 @@ async fn round<D: BlockDevice>(pool: &Pool<D>, job: &Job) -> Result<Round, PoolE
         }
     }
     let left_bytes = thin::map(pool).bytes_to_move(thin.branch, Move::ToGroup(thin.group));
-    // Chunks that first move to slabs of their own are copied twice: into those slabs, and then with the whole slabs.
+    // A move that ends with a single copy may first gather the family's chunks in slabs that no other family uses, and then copy
+    // those whole slabs (see `whole_slabs`). The data is then copied twice, so count it twice in the job's total.
     let is_gathered =
         record.source.is_some() && record.previous_group.is_some_and(|it| it != thin.group);
     let gathered_bytes = match is_gathered {
@@ -170,8 +173,9 @@ async fn round<D: BlockDevice>(pool: &Pool<D>, job: &Job) -> Result<Round, PoolE
                 .map_or(usize::MAX, |it| moves::copies_wanted(&it.record())),
         },
     };
-    // Unless it is paused, the job does not ask for a place in the job engine here. It may only be waiting for the jobs of the
-    // own copies, which need those places.
+    // Call `ready` only if the job is paused, to wait until it is resumed. `ready` also takes one of the job engine's limited
+    // places for running jobs. The relocation may only be waiting for the jobs that move the volumes' own copies, and those jobs
+    // need the places.
     if job.settings().paused && job.ready().await.is_err()
         || move_pass(pool, job, chunks, thin.chunk_bytes.into(), gathered_bytes).await?
     {
@@ -180,9 +184,10 @@ async fn round<D: BlockDevice>(pool: &Pool<D>, job: &Job) -> Result<Round, PoolE
     boxed(end_relocation(pool, job)).await
 }
 
-/// Among the slabs of other groups, returns the one with the least data of this family.
+/// Returns the slab outside the family's thin group that holds the fewest of the family's chunks, but at least one.
 ///
-/// A job that undoes a cancelled move has no room set aside for it. So it empties one slab after another, which frees room.
+/// A job that undoes a cancelled move has no space reserved for it. So it empties one slab after another, and can use the space
+/// of each emptied slab for the next chunks.
 fn slab_to_leave<D: BlockDevice>(pool: &Pool<D>, thin: ThinRecord) -> Option<u16> {
     let map = thin::map(pool);
     let foreign = map
@@ -248,7 +253,8 @@ async fn end_relocation<D: BlockDevice>(pool: &Pool<D>, job: &Job) -> Result<Rou
     };
     let config = inner.config()?;
     let family = family_of(config, thin.branch);
-    // A job that undoes a cancelled move does not wait for copies, because they may have been missing before the move.
+    // The relocation normally waits until each slab has the wanted number of copies. Do not demand that when undoing a cancelled
+    // move, because copies may have been missing before the move began.
     let copies = record
         .goal
         .as_ref()

@@ -1,7 +1,8 @@
 //! The job that writes old data back for a rollback. It stores its position at checkpoints, and continues from there after a
 //! restart.
 //!
-//! A thin volume has this job only to undo a transfer, which takes one commit.
+//! A thin volume needs this job only to undo an unfinished transfer of data into it. The job then copies nothing: one commit
+//! moves the volume back to the snapshot's state.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,9 +17,9 @@ use volume::{Layer, SnapshotReadError, Volume, Writer};
 use volume_manager::pool::{SnapshotError, snapshots};
 use volume_manager::{Pool, PoolError, VolumeError};
 
-/// Pieces are cut at multiples of this, which is the usual size of a snapshot's chunk.
+/// The ranges to write back are cut into pieces at multiples of this size, which is the usual size of a snapshot's chunk.
 const UNIT_BYTES: u64 = 64 << 10;
-/// How many ranges of changes are asked for at a time.
+/// The most ranges that one step gets from the list of ranges that have changed since the snapshot.
 const RANGES: usize = 256;
 /// How many bytes are zeroed at a time in the part that the volume has grown by since the snapshot. `DEALLOCATED_BYTES` applies
 /// if the disks can deallocate, and `ZEROED_BYTES` otherwise.
@@ -222,8 +223,8 @@ impl<D: BlockDevice> Rollback<'_, D> {
 
     async fn finish(&self) -> Result<(), PoolError> {
         let _busy = self.job.hold();
-        // A thin volume moves to another branch here. Lock its snapshots, so that no new snapshot of the old branch is waiting
-        // for its commit.
+        // `end_rollback` gives a thin volume a new branch. Take the lock on its snapshots first. Otherwise a snapshot that is
+        // being created could be committed afterwards, and would still refer to the old branch.
         let _turn = match self.volume.record().thin {
             Some(_) => Some(self.pool.keeper().lock_snapshots(self.volume.uuid()).await),
             None => self.volume.flush().await.map(|()| None)?,

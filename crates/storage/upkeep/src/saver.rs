@@ -29,13 +29,15 @@ use disks::{Disks, has_data};
 const BATCH_CHUNKS: usize = 128;
 /// How long a write waits in a pool without room, or for a store that fails, before a snapshot is given up.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// How long a write waits for room that a job gives back, and how long a rollback waits for its store to grow. This is below the
-/// 30 s after which initiators time a command out.
+/// The longer time limit for writes that find the store full. It applies while a job is freeing space that the store can use, and
+/// while the store of a volume that is being rolled back is growing. It is below the 30 s after which initiators time a command
+/// out.
 const LONG_PATIENCE: Duration = Duration::from_secs(20);
 /// The pause between two tries: `RETRY` while a write waits, and `IDLE_RETRY` otherwise.
 const RETRY: Duration = Duration::from_millis(100);
 const IDLE_RETRY: Duration = Duration::from_secs(5);
-/// The pause before the store is compacted again, after a move of chunks has failed or a whole pass has moved none.
+/// How long compaction (moving saved chunks away from the end of the store) pauses after a move has failed, or after a pass over
+/// the whole store has moved nothing.
 const MOVE_RETRY: Duration = Duration::from_secs(600);
 
 struct Saver<'a, D> {
@@ -43,11 +45,14 @@ struct Saver<'a, D> {
     owner: Arc<Volume<D>>,
     /// The time since which the waiting writes have been stalled by a failure or a full store.
     stalled_since: Cell<Option<Duration>>,
-    /// The value of `stalled_since` in the last stall during which a job had room to give back.
+    /// A copy of `stalled_since`, made when a job was found to have space that it can free for the store. If the two are equal,
+    /// there has been such a job during the current stall.
     awaits_job_since: Cell<Option<Duration>>,
-    /// Whether the store is being resized, or its resizing has failed for another reason than a lack of room.
+    /// True while the store is being resized, and after resizing has failed for any reason other than a lack of space. The saver
+    /// gives up no snapshot for a full store while this is true.
     is_resizing: Cell<bool>,
-    /// While the store shrinks: the slot at which it will end. It is kept here so that it still applies if the table is reloaded.
+    /// While the store shrinks: the number of slots that it will keep. No chunk may be saved beyond them. The limit is also kept
+    /// here so that it can be applied again if the store's table of saved chunks is reloaded.
     end: Cell<Option<u32>>,
     compaction: Cell<Compaction>,
 }
@@ -101,8 +106,8 @@ impl<D: BlockDevice> Saver<'_, D> {
             }
             let step = self.step(&mut open);
             let stepped = match self.owner.is_restoring() {
-                // During a rollback or a transfer, the saver's I/O counts as background I/O. Otherwise that job would take it for
-                // a guest's I/O, and slow down.
+                // During a rollback or a transfer into the volume, the saver works for that job, so count its I/O as background
+                // I/O. Otherwise the job engine would mistake it for guests' I/O, and slow the job down.
                 true => in_background(step).await,
                 false => step.await,
             };
@@ -121,8 +126,8 @@ impl<D: BlockDevice> Saver<'_, D> {
         }
     }
 
-    /// Does the saver's next piece of work, such as loading the table or saving a batch of chunks. Returns `None` if there is
-    /// none.
+    /// Does the saver's next piece of work, such as loading the store's table of saved chunks, or saving a batch of chunks.
+    /// Returns `None` if there is no work.
     async fn step(&self, open: &mut Option<OpenPiece>) -> Result<Option<Outcome>, StoreError> {
         let layer = self.owner.snapshots();
         let volume = self.pool.store_of(&self.owner, StoreKind::Snapshots);
@@ -137,8 +142,8 @@ impl<D: BlockDevice> Saver<'_, D> {
             *open = None;
             return self.load().await.map(|()| Some(Outcome::Saved));
         };
-        // Record damaged snapshots before saving another batch. After another batch, the next start would no longer find the
-        // damage.
+        // Loading the store may have found snapshots whose saved data fails its checksum. Record them as lost before saving
+        // another batch. After another batch, the next start would no longer find that damage.
         let damaged = layer.look(|state| state.damaged.clone());
         if !damaged.is_empty() {
             self.give_up(
@@ -165,8 +170,8 @@ impl<D: BlockDevice> Saver<'_, D> {
                 layer.requests().wake_writers();
                 return Ok(Some(Outcome::Saved));
             }
-            // Free slots are not erased while a snapshot is being created, because it may be reserving their space. Nor are they
-            // erased during a rollback or a transfer, which may have been promised that space.
+            // Erasing free slots returns their space to the devices. Do not do that while a snapshot is being created, which may
+            // be reserving that space. Nor during a rollback or a transfer, which may have been promised that space.
             if !store.has_slots_to_erase()
                 || layer.look(|state| state.is_creating)
                 || self.owner.needs_its_store()
@@ -212,7 +217,8 @@ impl<D: BlockDevice> Saver<'_, D> {
         let (store, damaged) = Store::load(layer, volume, &points).await?;
         store.end_at(self.end.get());
         if self.owner.record().restoring.is_some() {
-            // The rollback has reserved space that it may not need. Let the free slots be erased later.
+            // The rollback has reserved space in the store that it may not use. Ask for the free slots to be deallocated; `step`
+            // does that once the rollback no longer needs them.
             store.erase_free_slots();
         }
         layer.change(|state| {
@@ -235,7 +241,8 @@ impl<D: BlockDevice> Saver<'_, D> {
         is_patient
     }
 
-    /// Asks a job to give back room that the store can use. Returns whether any job has had such room during the current stall.
+    /// Looks for a job or transfer that occupies space which the full store could use, and cancels one if possible. Returns
+    /// whether there has been such a job since the waiting writes became stalled.
     async fn awaits_job(&self) -> bool {
         let (record, since) = (self.owner.record(), self.stalled_since.get());
         let way = block::join::boxed(moves::make_way_for_store(self.pool, &record)).await;
@@ -245,8 +252,9 @@ impl<D: BlockDevice> Saver<'_, D> {
         self.awaits_job_since.get() == since
     }
 
-    /// Lets the writes wait, without a time limit, for a store that is unreachable or slow. They are refused with `reason` after
-    /// [`PATIENCE`] if they would fail anyway, or if they belong to a rollback or a transfer.
+    /// Lets the waiting writes continue to wait, without a time limit, for a store that is unreachable or slow. In two cases they
+    /// are refused with `reason` after [`PATIENCE`]: if the volume's own data is unavailable, so that they would fail anyway, and
+    /// if they belong to a rollback or a transfer.
     async fn wait_for_store(&self, reason: &str) {
         if !self.owner.is_restoring() && has_data(&self.pool.device_view().await, &self.owner) {
             self.stalled_since.set(None);
@@ -262,8 +270,8 @@ impl<D: BlockDevice> Saver<'_, D> {
         store.map_or(Disks::InUse, |store| Disks::of(&view, &store))
     }
 
-    /// Handles a full store. It gives the store time to grow, and then gives up one snapshot: the oldest among those of the least
-    /// worth. Snapshots that clones need, and reserved ones, come last.
+    /// Handles a full store. It gives the store time to grow, and then gives up one snapshot. That is the oldest ordinary
+    /// snapshot. If there is none, it is the oldest that a clone is filled from, and last the oldest with reserved space.
     ///
     /// `is_growing` means that the store is still trying to grow, and has not run out of room. No snapshot is given up then.
     async fn make_room(&self, is_growing: bool) {
@@ -279,7 +287,8 @@ impl<D: BlockDevice> Saver<'_, D> {
             }
             return;
         }
-        // A disk that is unreachable or has failed offers no room, although it may have free space.
+        // Wait if the store is still growing. Also wait if one of its disks is unreachable or has failed: the store cannot grow
+        // there now, but that does not mean that the pool is full.
         if is_growing || self.store_disks().await != Disks::InUse {
             return self.wait_for_store("its snapshot store cannot grow").await;
         }
@@ -289,7 +298,8 @@ impl<D: BlockDevice> Saver<'_, D> {
             return;
         }
         let points = self.owner.snapshots().look(|state| state.points());
-        // This can be a reserved snapshot only if the file system below a sparse file has failed to provide the reserved space.
+        // The store has room for all data of a snapshot with reserved space. So such a snapshot is chosen here only if the device
+        // is a sparse file whose file system has run out of space.
         match points.iter().min_by_key(|point| point.worth) {
             Some(oldest) => {
                 let shortage = self.owner.snapshots().look(|state| state.shortage.clone());
@@ -372,8 +382,8 @@ impl<D: BlockDevice> Saver<'_, D> {
         }
     }
 
-    /// Gives up all snapshots, so that the waiting writes can continue. It refuses those writes
-    /// instead if they would fail anyway, or belong to a rollback or a transfer.
+    /// Gives up all snapshots, so that the waiting writes can continue. In two cases it refuses those writes and keeps the
+    /// snapshots: if the volume's own disks would fail the writes anyway, and if the writes belong to a rollback or a transfer.
     async fn give_up_for_write(&self, detail: &str) {
         if self.owner.is_restoring()
             || self.owner.flush_in_time(HANG_LIMIT).await.is_err()
@@ -401,7 +411,8 @@ impl<D: BlockDevice> Saver<'_, D> {
             self.refuse(&format!("{detail}, and that cannot be recorded: {error}"));
         }
         if recorded.is_err() || self.loaded().is_none() {
-            // Pause before the next try. The saver may keep running for a new snapshot that waits for a store that keeps failing.
+            // Pause, so that the saver does not spin. Even with all snapshots given up, it keeps trying to load a failing store
+            // while a new snapshot waits for that store.
             self.pool.clock().sleep(RETRY).await;
         }
     }
@@ -411,7 +422,8 @@ impl<D: BlockDevice> Saver<'_, D> {
     async fn watch_for_dead_disk(&self, has_ended: &Cell<bool>) {
         let (layer, mut due) = (self.owner.snapshots(), None);
         loop {
-            // A waiting write signals its request every few milliseconds, so this loop needs no timer.
+            // A waiting write repeats its request every few milliseconds, which completes `work`. So this loop needs no timer to
+            // notice that `due` has passed.
             let work = layer.requests().next_work();
             if has_ended.get() {
                 return;
@@ -439,10 +451,11 @@ fn is_absence(error: &VolumeError) -> bool {
     }
 }
 
-/// The free space that was last set aside for the store to grow into, so that clones do not lose their snapshots.
+/// The free space in the pool that is set aside for the snapshot store to grow into. It keeps a full store from giving up the
+/// snapshots that clones are still being filled from.
 #[derive(Default)]
 struct Earmark {
-    /// The snapshots for which the store may have to grow to `size_bytes`.
+    /// The volume's snapshots at the time when `size_bytes`, the size that the store may need, was computed.
     points: Vec<Point>,
     slots_per_piece: u64,
     size_bytes: u64,
@@ -451,12 +464,12 @@ struct Earmark {
     lack: Option<String>,
 }
 
-/// The saver's progress in emptying the end of its store.
+/// The saver's progress in moving saved chunks away from the end of its store, so that the store can shrink.
 #[derive(Clone, Copy, Default)]
 struct Compaction {
-    /// The piece of the table whose chunks are moved next.
+    /// The store's table of saved chunks consists of pieces. This is the index of the piece whose chunks are moved next.
     piece: usize,
-    /// Whether anything was moved in this pass over the table.
+    /// Whether any chunk was moved in the current pass over all pieces.
     has_moved: bool,
     not_before: Duration,
 }
@@ -473,7 +486,8 @@ fn is_lack_of_room(error: &PoolError) -> bool {
 }
 
 impl<D: BlockDevice> Saver<'_, D> {
-    /// Takes one step towards emptying the end of a store that is too large. Returns whether it has taken one.
+    /// If the store is larger than needed, moves some saved chunks from its end to free slots nearer its start. Returns whether
+    /// it has attempted such a move.
     async fn compact(&self, store: &Store<D>) -> Result<bool, StoreError> {
         let (mut pass, now) = (self.compaction.take(), self.pool.clock().now());
         if now < pass.not_before || store.awaits_record() {
@@ -525,7 +539,8 @@ impl<D: BlockDevice> Saver<'_, D> {
         }
     }
 
-    /// Keeps the store at the right size, and its space allocated while a snapshot is reserved.
+    /// Grows and shrinks the store as needed, until the saver ends. While a snapshot has reserved space, it also keeps the
+    /// store's space allocated on the devices.
     async fn resize(&self, has_ended: &Cell<bool>) {
         let (pool, layer) = (self.pool, self.owner.snapshots());
         let (mut earmark, mut shrink_at) = (Earmark::default(), Duration::ZERO);
@@ -540,8 +555,8 @@ impl<D: BlockDevice> Saver<'_, D> {
                 progress.await;
                 continue;
             };
-            // The store of a replica is not resized until the room for the replica's promotion is set aside. It might take that
-            // room.
+            // If the volume is a replica of another site's volume, do not resize its store until the pool has set aside the space
+            // that a promotion needs. A growing store might take that space.
             may_resize = may_resize
                 || self.owner.record().replica.is_none()
                 || replicas::has_room_aside(pool).await;
@@ -551,7 +566,8 @@ impl<D: BlockDevice> Saver<'_, D> {
                 continue;
             }
             self.follow_clones(&store, &mut earmark).await;
-            // The table may have been reloaded meanwhile. Only the current table knows which slots are free.
+            // `store` may have been replaced by a reloaded one during the wait above. Shrink only the current one, because an
+            // outdated one does not know which slots are free.
             let is_present = self.loaded().is_some_and(|it| Arc::ptr_eq(&it, &store));
             if is_present && pool.clock().now() >= shrink_at && self.shrink(&store).await {
                 shrink_at = pool.clock().now() + IDLE_RETRY;
@@ -613,7 +629,8 @@ impl<D: BlockDevice> Saver<'_, D> {
         self.follow_clones(store, earmark).await;
         let (before, now) = (earmark.store_bytes, self.pool.clock().now());
         earmark.store_bytes = store.volume.size_bytes();
-        // The earmark is also renewed periodically, so that it follows the store to other devices.
+        // Set the space aside again when the store's size has changed, and also periodically, because the store may have moved to
+        // other devices.
         let is_due =
             earmark.size_bytes > 0 && (before != earmark.store_bytes || now >= earmark.renew_at);
         if is_due {

@@ -28,11 +28,11 @@ use crate::{attach, checksums, conversion, metadata, relocation, slabs, stores, 
 
 /// How long a deleted volume stays in [`Memory`] at most.
 const FORGET_EVERY: Duration = Duration::from_secs(60);
-/// The interval between two sweeps of a region log.
+/// The interval between two sweeps of a volume's region log. A sweep stores checksums, and marks idle regions as clean.
 const SWEEP_EVERY: Duration = Duration::from_secs(2);
 /// The interval between two attempts to finish stuck atomic writes.
 const INTENTS_EVERY: Duration = Duration::from_secs(1);
-/// The interval between two checks of a volume's late reads, which a plex has not answered in time.
+/// The interval between two checks of the reads that a plex of a volume has not answered in time.
 const LATE_READS_EVERY: Duration = Duration::from_millis(500);
 /// The interval between two checks of the replicas of keys and configuration.
 const REPLICAS_EVERY: Duration = Duration::from_secs(3);
@@ -56,11 +56,11 @@ pub(super) struct Memory {
 
 #[derive(Default)]
 struct VolumeTimers {
-    /// The next sweep of its region log.
+    /// When the volume's region log is next swept, which marks idle regions as clean.
     sweep: Timer,
     /// The next attempt to finish stuck atomic writes.
     intents: Timer,
-    /// The next check of its late reads.
+    /// When the reads that a plex has not answered in time are checked next.
     late_reads: Timer,
 }
 
@@ -165,8 +165,8 @@ pub(super) fn scan<'a, D: BlockDevice>(
     }
 }
 
-/// The scan while the pool is still opening its volumes. It starts only the work that guests may wait for, and keeps every volume
-/// on the list for the next scan.
+/// The reduced scan that runs while the pool is still opening its volumes. It starts only the work that guests' I/O may wait for.
+/// It marks no volume as idle, so the next scan visits the same volumes again.
 fn scan_for_guests<'a, D: BlockDevice>(
     pool: &'a Pool<D>,
     memory: &'a Memory,
@@ -222,8 +222,8 @@ fn scan_integrity<'a, D: BlockDevice>(
     conversion == Due::No && findings == Due::No && !lacks_checksums
 }
 
-/// Starts the task for a volume's conversion or relocation. Returns true when the volume has no such job, or the job is listed
-/// under another volume of its family.
+/// Starts the task for a volume's conversion or relocation. Returns true if the keeper need not scan this volume again for that
+/// job: it has no such job, or another volume of its family leads the shared job.
 fn scan_moves<'a, D: BlockDevice>(
     pool: &'a Pool<D>,
     tasks: &mut Tasks<'a, Key>,
@@ -317,7 +317,8 @@ fn scan_volume<'a, D: BlockDevice>(
         && record.plexes.iter().all(takes_part)
 }
 
-/// Starts the tasks for a volume's failing copies, stuck atomic writes and late reads. Returns true when it has none of them.
+/// Starts the tasks for a volume's failing copies, its stuck atomic writes, and the reads that a copy has not answered in time.
+/// Returns true when it has none of them.
 fn scan_troubles<'a, D: BlockDevice>(
     pool: &'a Pool<D>,
     memory: &'a Memory,
@@ -446,7 +447,8 @@ fn scan_mirror<'a, D: BlockDevice>(
         tasks.start(Key::Attach(uuid), async move {
             attach::attach_ready(pool, &volume).await;
             if volume.record().has_checksum_areas() {
-                // Sweep at once, because the attached copy has no valid directory of checksums until the next sweep.
+                // Make the next sweep due now. A sweep writes the directory of checksums, and the attached copy has no valid one
+                // until then.
                 memory.timers(uuid).sweep.advance_to(now);
                 pool.keeper().wake();
             }

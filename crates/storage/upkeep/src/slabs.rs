@@ -1,8 +1,8 @@
 //! The keeper of slabs. It is one task of the pool's keeper, and starts a task of its own for each piece of work, so that a slab
 //! on a hung disk delays no other.
 //!
-//! It acts only on the work that the map of thin volumes reports, and on the results of the last *survey*, which compares the
-//! records with the slabs.
+//! It acts only on two sources. One is the work that the in-memory map of all thin chunks reports. The other is the result of the
+//! last *survey*, a task that compares the pool's records with the slabs.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -34,13 +34,15 @@ const AT_ONCE: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Task {
-    /// Reads the table of a slab.
+    /// Reads the table of a slab, which says whose chunk is in each slot.
     Load(u16),
-    /// Gives the branches of a group slabs with free slots, and adds a slab if necessary.
+    /// Gives each branch of a thin group a slab with free slots. It creates a slab if necessary.
     Supply(Uuid),
-    /// Erases the table entries that no volume or snapshot reads any more, in the family of a branch.
+    /// Frees the chunks that no volume or snapshot can read any more, by erasing their entries in the slabs' tables. It covers
+    /// the family of the given branch.
     Collect(u32),
-    /// Erases the orphaned table entries of a slab, and deallocates its free slots.
+    /// Deallocates the free slots of a slab. It first erases the slab's orphaned table entries: those whose branch is gone, or no
+    /// longer lists this slab.
     Tidy(u16),
     /// Gives a slab a copy that it lacks.
     AddCopy(u16),
@@ -48,14 +50,14 @@ enum Task {
     Checksums(u16),
     Survey,
     Merge,
-    /// Counts what the volumes and snapshots of changed families use.
+    /// Counts the space that the volumes and snapshots use, in the families that have changed.
     Measure,
     /// Gives up snapshots of the tenants that have grown beyond their quota.
     Quotas,
 }
 
 impl Task {
-    /// The pause after a success.
+    /// How long the task must not run again after it has succeeded.
     fn rest(self) -> Duration {
         match self {
             Task::Survey | Task::Measure | Task::Quotas => TICK,
@@ -68,7 +70,7 @@ impl Task {
         }
     }
 
-    /// The pause after a failure. A change of the devices ends it.
+    /// How long the task must not run again after it has failed. A change of the pool's devices ends this delay early.
     fn retry(self) -> Duration {
         match self {
             Task::Supply(_) => Duration::from_millis(500),
@@ -84,8 +86,8 @@ struct Schedule {
     not_before: BTreeMap<Task, Duration>,
     /// The tasks whose last run failed, and since when. Only the first failure is logged.
     failing: BTreeMap<Task, Duration>,
-    /// The requests for slots that each group had when it was last supplied. The same requests are not handled again unless a
-    /// write waits.
+    /// For each thin group: the requests for free slots that its last `Supply` task handled. Identical requests start no new
+    /// task, unless a guest's write is waiting for a slot.
     supplied: BTreeMap<Uuid, Vec<Want>>,
     /// The free bytes of each group at the last tick.
     free_bytes: BTreeMap<Uuid, u64>,
@@ -113,7 +115,7 @@ pub(super) async fn keep<D: BlockDevice>(pool: &Pool<D>) {
             schedule.not_before.clear();
             schedule.supplied.clear();
         }
-        // Holding this across the wait below would keep the devices open.
+        // `changed` holds the handles of the pool's devices. Drop it now, or no device could be closed during the wait below.
         drop(changed);
         let (now, is_in_use) = (clock.now(), thin::is_in_use(pool));
         schedule.borrow_mut().not_before.retain(|_, at| *at > now);
@@ -170,7 +172,8 @@ impl<'a, D: BlockDevice> Scan<'a, '_, D> {
         }
         thin::report_repairs(pool);
         self.supply(now);
-        // Writes in a full pool wait for `Collect` and `Tidy`, so these run even while volumes are still being opened.
+        // `Collect` and `Tidy` free slots, and guests' writes in a full pool wait for that. So these two tasks run even while the
+        // pool is still opening its volumes.
         for branch in map.families_with_work() {
             let collect = async move || thin::map(pool).collect(branch).await;
             self.start(Task::Collect(branch), thin::in_steps(pool, collect));
@@ -183,8 +186,8 @@ impl<'a, D: BlockDevice> Scan<'a, '_, D> {
         }
         let (with_orphans, lacking_copies, to_merge) = {
             let found = thin::found(pool);
-            // Merge the newest branch first. Otherwise, in a chain of clones, the entries of the oldest branch would be rewritten
-            // once for each branch.
+            // A merge hands a branch's table entries to its only child. Merge the newest branch first. Otherwise, in a chain of
+            // clones, the entries of the oldest branch would be rewritten once for each branch of the chain.
             let to_merge = found.to_merge.last().copied();
             (
                 found.with_orphans.clone(),
@@ -270,8 +273,8 @@ impl<'a, D: BlockDevice> Scan<'a, '_, D> {
                 if let (Err(error), Some(since), true) = (&supplied, failing_since, is_urgent)
                     && (is_lack_of_room(error) || pool.clock().now() >= since + OUTAGE)
                 {
-                    // These writes wait as long as they would in a full pool. Report the group as full, so that they do not fill
-                    // their guests' queues.
+                    // Writes are waiting for a slot, and adding a slab keeps failing. For those writes that is the same as a full
+                    // pool. Report the thin group as full, so that they do not fill their guests' queues.
                     thin::note_waiting(pool, group);
                 }
                 if !supplied? {

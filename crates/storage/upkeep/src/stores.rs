@@ -1,5 +1,6 @@
 //! What the keeper does for the stores of a volume. It runs a saver for each volume that has snapshots, and a filler for each
-//! with an origin. It starts rollbacks, and undoes transfers that have ended early.
+//! volume with an origin. It starts rollbacks. It also undoes a transfer of data into a volume, if that transfer has ended before
+//! it was complete.
 //!
 //! A store follows its volume. It gets the same number of copies, in the volume's servers and on the devices that the volume may
 //! use. It gets checksums if the volume has them. The store changes by a job of its own, after the volume's job has ended. So a
@@ -36,15 +37,16 @@ pub(super) fn scan<'a, D: BlockDevice>(
 ) -> bool {
     let owner = match pool.owner_of(volume) {
         Some(owner) => {
-            // Wake the saver and the filler, because the store may have been reopened, or its copies may have changed.
+            // `volume` is a store, and may have been reopened or have other copies now. Wake the saver and the filler of the
+            // volume that owns it, so that they notice.
             owner.wake_layers();
             owner
         }
         None => volume.clone(),
     };
     let (uuid, is_open) = (owner.uuid(), !owner.is_closed());
-    // Check the transfer before reading the record. A transfer that completes changes the record first, so the record below is
-    // never older than this state.
+    // Get the state of a transfer into the volume before reading the volume's record. A transfer that completes updates the
+    // record before its state. In the opposite order, a completed transfer could look like one that ended early.
     let transfer = transfers::watch(pool, &owner, now);
     let is_receiving = transfer != TransferState::None;
     snapshots::rollback_job(pool, &owner);
@@ -86,7 +88,7 @@ pub(super) fn scan<'a, D: BlockDevice>(
         .or_else(|| step_of(StoreKind::Zeroing, map_kind == Some(StoreKind::Zeroing)))
         .or_else(|| step_of(StoreKind::Snapshots, needs_store))
         .or_else(|| step_of(StoreKind::Clone, map_kind == Some(StoreKind::Clone)))
-        // These come last, because they may wait long for room.
+        // Moving a store to its volume's servers or devices comes last, because it may wait long for free space.
         .or_else(|| {
             let mut stores = pool.stores_of(&owner).into_iter();
             let store = stores.find(|store| is_in_other_server(computers, &owner, store))?;
@@ -133,9 +135,10 @@ pub(super) fn start_layers<'a, D: BlockDevice>(
 enum Step {
     /// The volume no longer needs the store.
     Delete,
-    /// The volume is incomplete, because its transfer has ended early. It is deleted with its stores.
+    /// The volume was being created by a transfer of data that ended early. Delete the volume with its stores.
     DeleteIncomplete,
-    /// The volume's transfer must no longer be resumed, so that it can be undone.
+    /// A transfer into the volume was abandoned. Remove its resume position from the volume's record, so that the transfer can be
+    /// undone.
     ForgetTransfer,
     /// The store is on a device that the volume may not use, or has left.
     Migrate,
@@ -145,7 +148,8 @@ enum Step {
     RemoveMirror,
     /// Either the store or the volume has checksums, but not both.
     TakeChecksums,
-    /// The map of the zeroed chunks lies on a device that has none of the volume's data.
+    /// The store with the map of zeroed chunks lies on a device that has none of the volume's data. Move it to the volume's
+    /// devices.
     MoveBeside,
     /// The store is in another server than the volume. It gets a copy in the volume's server, and [`Step::RemoveMirror`] follows.
     AddBeside,
@@ -198,7 +202,8 @@ fn next_step<D: BlockDevice>(owner: &Volume<D>, store: &Volume<D>) -> Option<Ste
 
 /// The devices that a store should be on. An empty list means any device.
 ///
-/// When a volume without a placement moves, the target devices are recorded as the placement of its store.
+/// A *placement* is the list of devices that a volume may use. A store normally takes the placement of its volume. When a volume
+/// without a placement moves, the target devices are recorded as the placement of its store instead.
 fn targets_of<'a>(owner: &'a VolumeRecord, store: &'a VolumeRecord) -> &'a [Uuid] {
     match owner.placement.is_empty() {
         true => &store.placement,
@@ -210,11 +215,12 @@ fn targets_of<'a>(owner: &'a VolumeRecord, store: &'a VolumeRecord) -> &'a [Uuid
 fn may_move<D: BlockDevice>(owner: &Volume<D>, store: &Volume<D>) -> bool {
     let is_served = owner.fault().is_none() && store.fault().is_none();
     let (owner, store) = (owner.record(), store.record());
-    // A job or a repair may still change the devices of either.
+    // Both the volume and the store must have no job and no detached copy. Otherwise a job or a repair may still change their
+    // devices.
     let is_settled =
         |record: &VolumeRecord| record.job.is_none() && record.plexes.iter().all(Plex::is_attached);
-    // A store that may have been reverted stays where it is. A map on the volume's disk is taken to have been reverted together
-    // with the data. That would be wrong for a map that moved there after the revert.
+    // Do not move a store whose disk may have been reverted to an older state. The pool assumes that a map on the same disk as
+    // its volume was reverted together with the volume's data. That would be wrong for a map that moved there after the revert.
     let is_trusted = store.store.as_ref().is_some_and(|it| !it.went_back);
     is_served && is_trusted && is_settled(&owner) && is_settled(&store)
 }
@@ -226,7 +232,8 @@ fn is_in_other_server<D: BlockDevice>(
     store: &Volume<D>,
 ) -> bool {
     let (own, theirs) = (owner.record(), store.record());
-    // The map of the zeroed chunks has a stricter rule, in `has_strayed`.
+    // Leave out the store with the map of zeroed chunks. It must be on the volume's devices, not just in its servers, and
+    // `has_strayed` checks that.
     theirs.store_kind() != Some(StoreKind::Zeroing)
         && may_move(owner, store)
         && !computers.apart(&own, &theirs).is_empty()
@@ -247,8 +254,9 @@ fn has_strayed<D: BlockDevice>(owner: &Volume<D>, map: &Volume<D>) -> bool {
         && !own_devices(&record).is_empty()
 }
 
-/// Whether a store of a volume is being resynchronized, or is about to be. The volume's resync waits for that, so that a server
-/// with a current copy of the volume can also write to it. A resync that is paused or has stalled delays nothing.
+/// Whether a store of a volume is being resynchronized, or is about to be. The volume's resync waits until its stores are
+/// current. So a server that has a current copy of the volume also has the stores that writes need. A store's resync that is
+/// paused or has stalled does not count.
 pub(super) fn are_resyncing<D: BlockDevice>(
     pool: &Pool<D>,
     view: &DeviceView<D>,
@@ -288,8 +296,8 @@ fn own_devices(owner: &VolumeRecord) -> Vec<Uuid> {
     devices
 }
 
-/// Whether a copy of a store is only on devices that have an attached copy of its volume. If such a copy is detached, it is about
-/// to be attached again.
+/// Whether a copy of a store lies only on devices that also have an attached copy of its volume. Those devices work, so if such a
+/// copy is detached, it will soon be attached again.
 fn is_beside(plex: &Plex, owner: &VolumeRecord) -> bool {
     plex.extents().all(|extent| {
         owner
@@ -346,7 +354,8 @@ async fn adjust_store<D: BlockDevice>(
             _ => false,
         }
     {
-        // Give the move up. While the store waits for its targets, it can neither grow nor be repaired on the other devices.
+        // Give up moving the store, and give it the volume's list of allowed devices. While it is restricted to target devices
+        // that it cannot move to, it can neither grow nor be repaired on the other devices.
         tracing::warn!(store = store.record().name, %error, "a store cannot follow its volume, and stays where it is");
         done = take_step(pool, &owner, &store, Step::TakePlacement).await;
     }
@@ -409,7 +418,8 @@ async fn take_step<D: BlockDevice>(
             if !lacking.is_empty() {
                 let allowed = pool.lock().await.data_devices(&wanted.placement)?;
                 on = computers.beside(lacking, allowed);
-                // With an empty list of devices, the job could choose any server.
+                // Fail if the volume's server has no usable disk. Passing an empty list to `add_mirror` would let it choose a
+                // disk in any server.
                 if on.is_empty() {
                     let problem = "no disk in the server of its volume takes new data".into();
                     return Err(PoolError::Computers { problem });
@@ -419,7 +429,7 @@ async fn take_step<D: BlockDevice>(
             if prefers_own && !own.is_empty() {
                 match jobs::add_mirror(pool, &record.name, &names(&own), None).await {
                     Ok(_) => return Ok(()),
-                    // A copy on another disk is better than none.
+                    // Fall through, and try the other allowed disks. A copy there is better than none.
                     Err(error) => {
                         tracing::warn!(store = record.name, %error, "the new copy cannot lie on the volume's devices")
                     }
@@ -433,8 +443,9 @@ async fn take_step<D: BlockDevice>(
             block_checksums::set_of(pool, store, wanted.checksums.is_some()).await
         }
         Step::RemoveMirror => {
-            // First repair the store's damaged blocks, for which its detached copies may be needed. Skip that if the volume has
-            // only one copy left. Only an operator can cause that, and thereby gives up the other copy of the store too.
+            // Before removing a copy, repair the store's damaged blocks, because a detached copy may have their only intact
+            // version. Skip that if the volume has only one copy left. Only an operator can have removed the volume's other copy,
+            // and that decision covers the store's other copy too.
             if wanted.plexes.len() > 1 {
                 let absent =
                     Vec::from_iter(volume::damage::absent_copies(&record).map(|it| it.uuid));

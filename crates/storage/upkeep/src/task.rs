@@ -2,7 +2,7 @@
 
 use uuid::Uuid;
 
-/// A task.
+/// The name of a task. The UUID identifies the volume, device or job that the task works on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Key {
     /// Detaches plexes of a volume.
@@ -15,7 +15,8 @@ pub(super) enum Key {
     Queue(Uuid),
     /// Ends the job of a volume.
     Finish(Uuid),
-    /// Waits until all I/O that uses an older layout of a volume has ended. Only then do its new plexes count.
+    /// Waits until all I/O has ended that began before a volume's plexes last changed. Only from then on do the new plexes get
+    /// every write. The task that drops a region log which is no longer needed has this name too.
     Drain(Uuid),
     /// Stores the checksums of a volume, and clears the idle regions of its log.
     Sweep(Uuid),
@@ -33,7 +34,7 @@ pub(super) enum Key {
     Metadata,
     /// Handles a device that fails or hangs.
     Device(Uuid),
-    /// Frees extents.
+    /// Returns extents that are no longer used to the pool's free space.
     Retire(Uuid),
     /// Takes a replaced device out of the pool.
     RemoveReplaced(Uuid),
@@ -43,11 +44,13 @@ pub(super) enum Key {
     Repair(Uuid),
     /// Saves the old data of a volume for its snapshots.
     Save(Uuid),
-    /// Gives the table or map in a store its duplicate.
+    /// Adds the missing second copy of the metadata inside a store: of a snapshot store's table of saved chunks, or of a map of
+    /// filled chunks.
     Duplicate(Uuid),
     /// Rolls a volume back to a snapshot.
     Restore(Uuid),
-    /// Makes a store match its volume, or deletes the store. It also deletes a volume whose transfer has ended early.
+    /// Makes a store match its volume, or deletes the store. It also deletes a volume that was being created by a transfer of
+    /// data which ended early.
     Store(Uuid),
     /// Reads the snapshot of a view or clone for guests, and fills a clone or zeroes new space.
     Fill(Uuid),
@@ -55,7 +58,8 @@ pub(super) enum Key {
     Checksums(Uuid),
     /// Handles the damage that the checksums of a volume have revealed.
     Findings(Uuid),
-    /// Converts the "checksums at rest" that an earlier version has stored for a volume.
+    /// Converts the "checksums at rest" of a volume: the checksums, one for each MiB, that an earlier version of ringfence has
+    /// stored.
     ChecksumsAtRest(Uuid),
     /// Runs the conversion or relocation that has this job ID.
     Move(Uuid),

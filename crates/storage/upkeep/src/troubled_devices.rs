@@ -16,8 +16,8 @@ fn trouble_of<D: BlockDevice>(pool: &Pool<D>, device: Uuid) -> MappedMutexGuard<
     MappedMutexGuard::map(pool.keeper().device(device), |known| &mut known.trouble)
 }
 
-/// Handles one device. A device that returns errors is failed durably, unless it has the only copy of some data. One that
-/// hung is probed until it answers again. A copy of its label that cannot be read is written again.
+/// Handles one device. A device that returns errors is recorded as failed in the configuration, unless it has the only copy of
+/// some data. A device that hung is probed until it answers again. An unreadable copy of the device's label is rewritten.
 pub(super) async fn look_after<D: BlockDevice>(pool: &Pool<D>, device: Arc<Device<D>>) {
     let uuid = device.uuid();
     let suspect = trouble_of(pool, uuid).take_error();
@@ -46,7 +46,8 @@ pub(super) async fn look_after<D: BlockDevice>(pool: &Pool<D>, device: Arc<Devic
                 return;
             }
         } else if !device.is_online() && trouble_of(pool, uuid).report_failure() {
-            // The failure is not committed. The next start may use the device again, because no other has the data.
+            // Only report the failure, and do not record it in the configuration. This device has the only copy of some data, so
+            // the next start should try to use it again.
             pool.keeper().record_event(PoolEvent::DeviceFailed {
                 device: device.name(),
                 reason: format!("{reason}; the only copy of {}", needing.join(", ")),
@@ -72,8 +73,9 @@ async fn probe<D: BlockDevice>(pool: &Pool<D>, device: &Device<D>) {
             reason: "operations on it do not end".into(),
         });
     }
-    // A device with abandoned operations in flight still hangs, so there is no need to probe it. The probe has no time limit,
-    // because it may meet a bad sector. The crate `diagnosis` decides whether a device that answers is fast enough.
+    // A device with abandoned (timed-out) operations in flight still hangs, so there is no need to probe it. The probe's read has
+    // no time limit, because a working disk can take long over a bad sector. The crate `diagnosis` decides whether a device that
+    // answers is fast enough.
     let answers = device.is_online()
         && device.abandoned() == 0
         && matches!(

@@ -21,17 +21,19 @@ use volume::damage::{MarksDamage, Salvaged};
 use volume::switch::BACKLOG_BYTES;
 use volume::{Layer, Volume, Writer};
 
-/// How many bytes the copier takes from the changed ranges for one batch. The new side is flushed after each batch.
+/// The most bytes of changed ranges that the copier copies in one batch. The new side is flushed after each batch.
 const BATCH_BYTES: u64 = 256 << 20;
-/// Copying that ignores the job's pace uses pieces of this size, and has `PIECES_TOGETHER` of them in flight.
+/// [`Copier::copy_at_once`] ignores the job's rate limit. It copies pieces of this size, with `PIECES_TOGETHER` of them in
+/// flight.
 const PIECE_BYTES: u64 = 1 << 20;
 const PIECES_TOGETHER: usize = 8;
-/// The most bytes that are in flight.
+/// The most bytes that [`Copier::copy_at_once`] has in flight.
 pub(super) const IN_FLIGHT_BYTES: u64 = PIECES_TOGETHER as u64 * PIECE_BYTES;
-/// While guests are throttled, a paced batch runs for at least this long before a full backlog interrupts it.
+/// While guests are throttled, the copier interrupts its batch as soon as their backlog of new changes is full, to copy that
+/// backlog. The batch gets at least this much time first, so that it makes progress too.
 const LEAST_TURN: Duration = Duration::from_millis(5);
 
-/// The side of a volume that is being filled.
+/// The new side of a conversion: the layer to which the volume's data is copied.
 pub(super) struct Target<'a, T> {
     pub(super) layer: &'a T,
     /// The unit in which the new side allocates space. A unit that holds only zeroes is deallocated instead of written.
@@ -56,11 +58,12 @@ pub(super) struct Copier<'a, D> {
     throttles: bool,
     /// The progress that the job shows. It never decreases.
     done_bytes: Cell<u64>,
-    /// The ranges that the last step took to copy.
+    /// The ranges that the last step removed from the set of changed ranges in order to copy them.
     last_taken: Vec<Range<u64>>,
     /// The incarnation of each device at the last call of [`Copier::follow_devices`].
     incarnations: Incarnations,
-    /// Set if the last step lacked room: the number of free slots, and the time.
+    /// Set if the last step failed for lack of free slots. It holds the number of slots that were free then, and the time of that
+    /// step.
     pub(super) lacked_room: Option<(u64, Duration)>,
 }
 
@@ -68,7 +71,8 @@ pub(super) struct Copier<'a, D> {
 pub(super) type Incarnations = BTreeMap<Uuid, u64>;
 
 impl<'a, D: BlockDevice> Copier<'a, D> {
-    /// Begins to track the ranges that guests write. No commit of a switch may have an unknown outcome at this point.
+    /// Begins to track the ranges that guests write. The caller must first have resolved any earlier commit of a switch to the
+    /// new side whose outcome was unknown.
     pub(super) fn begin(
         volume: &'a Volume<D>,
         job: &'a Job,
@@ -133,7 +137,8 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
         2 * BACKLOG_BYTES.max(self.unit_bytes)
     }
 
-    /// Copies the backlog of the guests, and then the next batch at the job's pace.
+    /// Copies the backlog (the ranges that throttled guests have just changed) at full speed. Then copies the next batch of the
+    /// current round at the job's pace.
     pub(super) async fn step(
         &mut self,
         target: &Target<'_, impl Layer + MarksDamage>,
@@ -158,8 +163,8 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
         Ok(())
     }
 
-    /// Holds the guests' writes, and copies the remaining changes. The amount is limited, so that guests do not wait long. Any
-    /// changes beyond the limit are left for a later step.
+    /// Makes new writes of guests wait, and copies the remaining changes. The amount is limited, so that guests do not wait long.
+    /// Any changes beyond the limit are left for a later step.
     pub(super) async fn finish(
         &mut self,
         target: &Target<'_, impl Layer + MarksDamage>,
@@ -171,7 +176,8 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
         self.copy_at_once(target, &self.last_taken).await
     }
 
-    /// How many bytes guests have changed below `taken_end`. The first round has taken everything up to that offset.
+    /// How many bytes below the offset `taken_end` guests have changed since the first round began to copy them. The first round
+    /// must have reached that offset, so that everything above it still counts as left to copy.
     fn changed_bytes(&self, taken_end: u64) -> u64 {
         self.volume
             .changes()
@@ -180,15 +186,15 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
     }
 
     fn show_done(&self, bytes: u64) {
-        // The progress stays at least one byte below the total until the switch.
+        // Show at least one byte as left until the volume has switched to the new side.
         let size_bytes = self.volume.size_bytes();
         self.done_bytes
             .set(self.done_bytes.get().max(bytes.min(size_bytes - 1)));
         self.job.set_progress(self.done_bytes.get(), size_bytes);
     }
 
-    /// Copies ranges that were taken from the changes, and flushes the new side. It ignores the job's pace. After an error, the
-    /// ranges count as changed again.
+    /// Copies `ranges` at full speed, and flushes the new side. The caller has removed them from the set of changed ranges. After
+    /// an error, they are put back into that set.
     async fn copy_at_once(
         &self,
         target: &Target<'_, impl Layer + MarksDamage>,
@@ -280,7 +286,8 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
         target: &Target<'_, impl Layer + MarksDamage>,
         ranges: &[Range<u64>],
     ) -> Result<Vec<Range<u64>>, VolumeError> {
-        // A stuck atomic write may still fill a hole. Its range cannot be read, so it is copied later.
+        // Do not skip holes while an atomic write is stuck: its replay may still put data into a hole. Reading its range fails
+        // until then, so that range is copied later.
         if !target.deallocates || self.volume.has_stuck_intents() {
             return Ok(ranges.to_vec());
         }
@@ -355,7 +362,8 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
     }
 }
 
-/// The job writes like a guest that never waits for a free slot. So a full pool gives up no snapshot for the job.
+/// The job writes as a guest that never waits for a free slot. A full pool gives up snapshots only for writes that wait, so this
+/// job never costs a snapshot.
 const JOB: Writer<'static> = Writer::Guest(&|| false);
 
 /// Cuts a range into pieces of at most `piece_bytes`.

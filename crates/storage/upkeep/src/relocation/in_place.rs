@@ -77,7 +77,8 @@ async fn begin_slab_copy<D: BlockDevice>(
         }
         .into());
     }
-    // A volume often gets checksums with its second copy, and a slab cannot get them during its job.
+    // If the thin volume has checksums and the slab has none yet, turn them on for the slab first. A volume often gets checksums
+    // together with its second copy, and they cannot be turned on while the slab has a job.
     let leader = pool.volume_with(job.volume());
     if leader.is_some_and(|it| it.record().checksums.is_some())
         && slab.record().checksums.is_none()
@@ -104,7 +105,7 @@ async fn restrict_slab<D: BlockDevice>(
     pool.change_settings(slab, restrict).await
 }
 
-/// Drops the copy at this position of `record`.
+/// Removes the plex with the index `at` in `record.plexes` from the slab.
 async fn drop_added_copy<D: BlockDevice>(
     pool: &Pool<D>,
     slab: &Arc<Volume<D>>,
@@ -112,7 +113,8 @@ async fn drop_added_copy<D: BlockDevice>(
     at: usize,
 ) -> Result<(), PoolError> {
     let going = [record.plexes[at].uuid];
-    // First repair damaged blocks from the copy that is dropped. This waits for an absent copy, so that no block is given up.
+    // First repair damaged blocks of the other copies from the copy that is to be removed. If that copy is unreachable, wait for
+    // it, because it may have the only intact version of a block.
     boxed(integrity::rescue(
         pool,
         slab,
@@ -139,8 +141,8 @@ async fn drop_added_copy<D: BlockDevice>(
     plexes.commit(remove).await
 }
 
-/// Takes one step in undoing a cancelled `add-copy`, on one slab of the volume's family. Returns false if all slabs match `goal`,
-/// or if other volumes use them.
+/// Takes one step in undoing a cancelled `add-copy`, on one slab of the volume's family. Returns false if there is nothing to do:
+/// all those slabs match `goal`, or other families use the slabs too.
 pub(super) async fn drop_slab_copies<D: BlockDevice>(
     pool: &Pool<D>,
     volume: Uuid,

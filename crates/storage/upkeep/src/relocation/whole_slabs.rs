@@ -1,5 +1,5 @@
-//! A move that ends with a single copy. A chunk that is moved on its own would exist only on the new devices, and be lost if they
-//! fail. So this move copies whole slabs, and keeps their old copies until the end.
+//! A relocation whose target has only one copy of the data. A chunk that is moved individually would exist only on the new
+//! devices, and be lost if they fail. So this move copies whole slabs, and keeps their old copies until the end.
 //!
 //! | step | a crash after it leaves |
 //! | --- | --- |
@@ -24,8 +24,9 @@ use volume_manager::{Pool, PoolError};
 use super::Round;
 use super::slab_jobs::{follow, unless_gone};
 
-/// Starts or follows the job of the next slab that is not copied. Returns `None` if there is none, or if `job` is paused.
-/// `gathered_bytes` is the work of step 2.
+/// Starts the job that copies the next slab, or applies the relocation's settings to that job if it is running. Returns `None` if
+/// all slabs are copied, or if `job` is paused. `gathered_bytes` is the size of the chunks that were first moved into these slabs
+/// (step 2 in the module's comment). It counts as progress that is already made.
 pub(super) async fn move_slabs<D: BlockDevice>(
     pool: &Pool<D>,
     job: &Job,

@@ -40,7 +40,8 @@ fn a_full_configuration_still_revokes_fences_detaches_and_replaces() {
     let world = SimWorld::seeded(6301);
     world.run(async {
         let (pool, _) = pool(&world, &[256; 3]).await;
-        // Create more volumes than the configuration has spare pages.
+        // Create more volumes than the full configuration has spare pages. The changes below must succeed although they rewrite
+        // every volume's record.
         for number in 0..40 {
             let request = request(&format!("v{number}"), 1, 2, &["d0", "d1"]);
             pool.volume_create(request).await.unwrap();
@@ -117,7 +118,8 @@ fn the_advice_makes_a_full_configuration_larger() {
         assert_eq!((space.used_percent(), space.limited_by), (1, Vec::new()));
         client.check_all().await;
 
-        // The records would fit in the configuration area of a small device, but not together with the reserve.
+        // Grow the configuration so that its records would still fit on a 256 MiB device, but not together with the pages that
+        // are reserved for urgent changes. Adding such a device must be refused.
         documents::keep(&pool, "schedules", "more", vec![0; 20 * 4000])
             .await
             .unwrap();
@@ -164,7 +166,7 @@ fn a_round_of_verifications_covers_the_whole_configuration_once() {
             pool.volume_create(request(name, 1, 1, &[])).await.unwrap();
         }
         fill_up(&pool).await;
-        // The label, and a page in the last part of the configuration.
+        // Two offsets on the disk: one in its label, and one in a page near the end of the configuration.
         let places = [70, 4 * MIB + MIB / 2 + 70];
         let read = || {
             places.map(|at| {

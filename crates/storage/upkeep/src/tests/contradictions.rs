@@ -34,8 +34,8 @@ async fn sound_pool(world: &SimWorld) -> TestPool {
     pool
 }
 
-/// Changes that make the records contradict each other. Each comes with words from the expected error, and with the volumes that
-/// it affects.
+/// Changes that make the records contradict each other. Each comes with words from the expected error, and with the one-letter
+/// names of the volumes that it affects.
 fn bugs(config: &Config) -> Vec<(Change, &'static str, &'static str)> {
     let record = |name: &str| config.volumes.values().find(|it| it.name == name).unwrap();
     let of_b = |change: &dyn Fn(&mut VolumeRecord)| {
@@ -73,8 +73,8 @@ fn bugs(config: &Config) -> Vec<(Change, &'static str, &'static str)> {
     ]
 }
 
-/// Checks that a commit of one of the [`bugs`] is refused, and then forces it in. It opens the pool again, and passes it to
-/// `check`.
+/// Checks that committing the change with this index in [`bugs`] is refused, and then commits it with the check turned off. It
+/// then opens the pool again, and passes the pool to `check`.
 fn with_bug(number: usize, check: impl AsyncFn(&SimWorld, TestPool)) {
     ACTS_AS_RELEASE.set(true);
     let world = SimWorld::seeded(1);
@@ -128,7 +128,8 @@ fn a_new_contradiction_is_refused_and_a_stored_one_stops_only_its_volumes() {
             let mirror = pool.volume("m").unwrap();
             assert!(mirror.record().plexes.iter().any(|it| !it.is_attached()));
             mirror.write(0, filled(1)).await.unwrap();
-            // The settings can still be changed, as a grant needs, even for a volume that is not served.
+            // A volume's settings can still be changed, even if the volume is not served. Granting or revoking access depends on
+            // that.
             for volume in pool.volumes() {
                 let changed = pool.change_settings(&volume, |record| {
                     record.pool_verify.is_exempt = true;

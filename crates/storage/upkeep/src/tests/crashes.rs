@@ -65,7 +65,7 @@ async fn run_story(story: Story, pool: &TestPool, world: &SimWorld) {
             clock.sleep(Duration::from_millis(50)).await;
             devices::online(pool, "d1", source(world, 1)).await.unwrap();
         }
-        // The repair has just begun: see `begin_repair`.
+        // There is nothing more to do: `begin_repair` has already made the automatic repair due.
         Story::Repair => {}
         Story::RepairAbandoned => {
             drop(devices::online(pool, "d1", source(world, 1)).await.unwrap())
@@ -148,7 +148,7 @@ fn one_crash(story: Story, seed: u64, stop: Stop) {
             spawn(async move { run_story(story, &pool, &world).await })
         };
         let longest = match story {
-            // The keeper scans once a second.
+            // The keeper scans only once a second, so allow more time before the crash for it to abandon the repair.
             Story::RepairAbandoned => 1_500_000,
             _ => 700_000,
         };

@@ -417,7 +417,8 @@ fn a_witness_that_stayed_behind_is_replaced_and_one_that_is_not_needed_is_left()
     });
 }
 
-/// The old tiebreaker returns after a new one has replaced it. One of the two must leave the pool, whichever has keys by then.
+/// The old tiebreaker returns after a new one has replaced it. Exactly one of the two must become removable, even if both have
+/// been given copies of keys by then.
 #[test]
 fn of_two_witnesses_one_stays() {
     for (seed, pause_s) in [(40, 0), (41, 20)] {
@@ -574,7 +575,8 @@ fn a_device_with_the_only_copy_comes_back_with_a_volume_that_is_opened_anew() {
                 .unwrap();
             until(&world, 60, "whole", || is_whole(&volume)).await;
             plexes_are_the_same(&world, &pool, &volume).await;
-            // Now d1 has a copy too. So the copy on d0 is detached and attached again, and the volume is not reopened.
+            // Now d1 has a current copy too. So after another failed flush, the copy on d0 is only detached and attached again,
+            // and the volume is not reopened.
             world.fail(0, false, false, true);
             assert!(client.write(4).await);
             client.flush().await;
@@ -740,8 +742,8 @@ fn a_device_that_the_quorum_needs_is_not_failed() {
     });
 }
 
-/// Failing a device takes two commits. If the quorum is lost between them, the operator gets an error after a while. The keeper
-/// finishes the detach when there is a quorum again.
+/// Failing a device takes two commits: one records the failure, and one detaches its copies. If the configuration has no quorum
+/// for them, the operator gets an error after a while. The keeper finishes the detach when there is a quorum again.
 #[test]
 fn a_detach_that_cannot_be_recorded_is_told_and_finished_later() {
     let world = SimWorld::seeded(94);

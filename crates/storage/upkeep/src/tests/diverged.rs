@@ -67,7 +67,8 @@ fn sources(world: &SimWorld, disks: &[usize]) -> Vec<DeviceSource<SimDevice>> {
     disks.iter().map(|disk| source(world, *disk)).collect()
 }
 
-/// Opens the pool and serves it. `claim` is the key of a server that takes it over, or `None` for a single server.
+/// Opens the pool and serves it. `claim` is the key that identifies a server which takes the pool over, or `None` for a single
+/// server. `known` are the device counters from that server's state directory.
 async fn serve(
     world: &SimWorld,
     disks: &[usize],
@@ -194,7 +195,8 @@ fn two_histories_are_neither_opened_nor_recovered_when_nothing_decides() {
     next.run(async {
         let written = ALL.map(|disk| landings(&next, disk, COUNTER_OFFSET_BYTES));
         let opened = serve(&next, &ALL, None, Counters::new()).await;
-        // The refused opening may have a heartbeat in flight. A real daemon exits only when that has landed.
+        // The refused attempt to open the pool may still have a heartbeat write in flight. Wait for it, as a real daemon does
+        // before it exits.
         next.clock().sleep(Duration::from_secs(1)).await;
         let surveyed = Recovery::survey(sources(&next, &[0, 1]), None, next.clock()).await;
         let refusal = surveyed.err();
@@ -289,7 +291,8 @@ fn a_whole_served_copy_waits_for_an_operator_whenever_the_power_fails() {
 /// Three computers, each with its own state directory, serve changing majorities of the disks until the power fails.
 #[test]
 fn no_crash_absence_or_change_of_computer_looks_like_another_history() {
-    // With nine disks, the recorded counters do not fit into a slot.
+    // With nine disks, the counters that each disk records of all the others do not fit into the counter's 4 KiB block, and use
+    // its overflow table.
     for (seed, disks) in [(1060, 3), (1061, 3), (1062, 9)] {
         let mut world = SimWorld::seeded(seed);
         let site = world.run(site(&world, disks, &["d0", "d1"]));
@@ -356,7 +359,7 @@ async fn recover(world: &SimWorld, disks: &[usize]) {
     recovery.unwrap().go_on().await.unwrap();
 }
 
-/// A site that was stopped cleanly, with the images of its disks.
+/// Creates the pool of [`original`], and stops it cleanly. Also returns the images of its disks after the stop.
 fn stopped(seed: u64) -> (SimWorld, Site, Vec<Image>) {
     let (world, site) = original(seed);
     world.run(site.pool.close()).unwrap();
@@ -364,7 +367,7 @@ fn stopped(seed: u64) -> (SimWorld, Site, Vec<Image>) {
     (world, site, images)
 }
 
-/// Serves `disks` after a stop until every counter is recorded. Returns the counters.
+/// Kills the daemon, and serves `disks` again until their device counters are recorded on all disks. Returns the counters.
 fn serve_once(world: &mut SimWorld, seed: u64, disks: &[usize], known: Counters) -> Counters {
     *world = world.after(Stop::Kill, seed);
     world.run(async {
@@ -475,7 +478,7 @@ fn a_copy_of_an_idle_pool_stays_refused_after_a_restart_and_the_original_does_no
     let known = servers::counters(&site.pool);
     let next = mixed(&world, &copy, &ALL);
     next.run(async { waits(&start(&next, &ALL, known.clone()).await.0) });
-    // The original is accepted even if another server has served it meanwhile.
+    // The original disks are accepted, even after a server that knows no counters has served them once.
     let mut back = mixed(&world, &own, &ALL);
     serve_once(&mut back, 3, &ALL, Counters::new());
     let back = back.after(Stop::Kill, 4);

@@ -121,7 +121,7 @@ fn what_is_named_is_opened_and_what_is_being_emptied_is_not() {
             }
         };
         assert!(!on("d2").await && !on("d3").await);
-        // Naming an emptied device in a command opens it again.
+        // Naming an emptied device in a command makes it accept new data again.
         let named = pool
             .volume_create(request("x", 4, 1, &["d3"]))
             .await

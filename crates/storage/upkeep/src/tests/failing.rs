@@ -24,7 +24,8 @@ fn keys_of(volume: &str, have: usize, need: usize) -> Loss {
     }
 }
 
-/// The device has no data of the volume, and the configuration keeps its majority without it. But the volume's keys do not.
+/// The device to be failed has no data of the volumes, and the configuration keeps its majority without it. But the keys of two
+/// volumes would lose their majority, so failing it needs force.
 #[test]
 fn a_device_with_the_majority_of_keys_is_failed_only_when_that_is_meant() {
     let world = SimWorld::seeded(250);
@@ -128,8 +129,8 @@ fn the_second_of_two_devices_with_keys_is_refused_while_the_first_is_away() {
     });
 }
 
-/// The device has the only copy of a volume, and the configuration needs it for its majority. The operator is told of both
-/// losses, and can force them.
+/// The device has the only copy of a volume, and the configuration needs it for its majority. Failing it is refused with a list
+/// of the losses. A forced attempt succeeds.
 #[test]
 fn the_last_copy_and_the_quorum_of_the_configuration_go_when_that_is_meant() {
     let world = SimWorld::seeded(252);
@@ -246,7 +247,7 @@ fn a_job_is_not_cancelled_when_only_its_copy_answers() {
         let client = Client::new(&volume);
         client.fill().await;
         client.flush().await;
-        // The rate leaves time between the last region and the end of the job.
+        // Limit the rate, so that the test can pause the job when it has copied some regions, but has not ended.
         jobs::add_mirror(&pool, "v", &names(&["d1"]), Some(2 * MIB))
             .await
             .unwrap();

@@ -18,8 +18,8 @@ async fn contents(volume: &Volume<SimDevice>) -> Vec<u64> {
     found
 }
 
-/// Such a write is in no log, and was never flushed. If a crash loses it on the first plex, it must not reappear from the new
-/// copy.
+/// A volume with one copy has no region log, so an unflushed write to it is logged nowhere. A second copy is then added. If a
+/// power cut loses that write on the first copy, the write must not reappear later from the second copy.
 #[test]
 fn what_a_crash_took_does_not_come_back_from_the_first_mirror() {
     for seed in random::any_seeds(0..400, 12) {

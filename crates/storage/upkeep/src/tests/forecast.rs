@@ -19,7 +19,7 @@ async fn uuids(pool: &TestPool, disks: &[usize]) -> BTreeSet<Uuid> {
 
 const DISKS: usize = 5;
 
-/// Volumes of each kind that need different disks.
+/// Creates a pool with plain, mirrored and thin volumes, a snapshot and a view. They depend on different sets of disks.
 async fn crowded(world: &SimWorld) -> TestPool {
     let (pool, _) = pool(world, &[128; DISKS]).await;
     thin::prepare(&pool).await;
@@ -102,7 +102,7 @@ fn the_forecast_is_what_a_takeover_serves_for_every_subset_of_the_devices() {
             for set in 1..1_usize << DISKS {
                 let mut disks = Vec::from_iter((0..DISKS).filter(|disk| set & (1 << disk) != 0));
                 let forecast = forecast::with(&pool, &uuids(&pool, &disks).await).await;
-                // The forecast does not rely on a device that has failed.
+                // The forecast assumes that the failed d2 is unusable, so leave it out of the real takeover too.
                 disks.retain(|disk| !is_degraded || *disk != 2);
                 cases.push((disks, forecast, world.after(Stop::Kill, 1)));
             }
@@ -147,7 +147,7 @@ fn a_forecast_judges_only_what_may_have_changed() {
         assert!(Client::new(&volumes[3]).write(0).await);
         world.clock().sleep(2 * TICK).await;
         assert_eq!(testing::forecast(&pool, &reached).await.1, 1);
-        // Fail the only copy that the other server reaches.
+        // The standby in this forecast reaches only d1 and d2. Fail d1, which has the only copy of the volumes that it reaches.
         let record = volumes[3].record();
         let d1 = uuids(&pool, &[1]).await.pop_first().unwrap();
         assert!(record.plexes.iter().any(|plex| plex.is_on(d1)));

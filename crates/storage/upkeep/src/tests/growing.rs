@@ -14,8 +14,8 @@ async fn grow_without_a_word(pool: &TestPool, world: &SimWorld, mib: u64) {
     assert!(pool.volume_grow("v", mib * MIB).await.is_err());
 }
 
-/// The growth is undone, because the operator got an error, initiators still know the old capacity, and the region log has the
-/// old size.
+/// Growing a volume returns an error, but its commit is later found to have succeeded. The pool must undo the growth: the
+/// operator was told that it failed, initiators still know the old capacity, and the region log has the old size.
 #[test]
 fn a_growth_that_is_found_later_is_taken_back() {
     for mirrors in [1, 2] {
@@ -59,7 +59,8 @@ fn a_growth_that_is_found_later_is_taken_back() {
     }
 }
 
-/// A copy that is detached while its volume grows has arbitrary data in the new part. That part begins in the middle of a region.
+/// A copy that is detached while its volume grows has arbitrary data in the added part, so the resync must copy that part. Here
+/// the added part begins in the middle of a region.
 #[test]
 fn the_new_part_is_copied_to_a_copy_that_was_away() {
     for restart in [false, true] {
@@ -78,7 +79,8 @@ fn the_new_part_is_copied_to_a_copy_that_was_away() {
             let start = volume.record().plexes[1].columns[0].extents[0].offset_bytes;
             world.overwrite(3, start + size_bytes, &vec![0xee; 24 << 20]);
             if restart {
-                // Only the next start discovers the commit. Until then the region log has the old size.
+                // The growth returns an error, and only the next start finds that it was committed. Until then the region log has
+                // the old size.
                 grow_without_a_word(&pool, &world, 20).await;
                 (1..3).for_each(|disk| world.clear_faults(disk));
                 drop((pool, volume));
@@ -98,7 +100,8 @@ fn the_new_part_is_copied_to_a_copy_that_was_away() {
     }
 }
 
-/// A snapshot store can be deleted while it shrinks. The shrinking then fails, and still holds the end of the store.
+/// A snapshot store can be deleted while it shrinks. The shrinking then fails, but still keeps the store's last extents from
+/// being reused. This test holds a volume's extents in the same way, and checks that they become free when they are released.
 #[test]
 fn space_that_a_failed_change_holds_is_free_after_its_volume_was_deleted() {
     let world = SimWorld::seeded(380);

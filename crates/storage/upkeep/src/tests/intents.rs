@@ -26,7 +26,8 @@ fn a_volume_takes_writes_again_after_an_atomic_write_that_failed() {
                     world.inject(disk, fault.after(skip).times(2));
                 }
                 for block in 0..4 {
-                    // The client uses an atomic write for each number that is a multiple of 13.
+                    // Make the next write atomic. The client numbers its writes, and uses an atomic write when the number is a
+                    // multiple of 13.
                     let next = client.model.borrow().next;
                     client.model.borrow_mut().next = next.next_multiple_of(13) + 12;
                     if !client.write(block).await {

@@ -427,7 +427,8 @@ fn copies_are_compared_repaired_and_may_go_meanwhile() {
             places,
             [(5 * MIB, 8192, vec![1]), (7 * MIB + 8192, 4096, vec![1])]
         );
-        // An unreadable sector is rewritten at once, because no version of its block is lost.
+        // If the damage is unreadable sectors, the verification rewrites them at once, because only one version of each block
+        // exists. Flipped bits leave two versions, so they stay until the operator chooses a copy.
         let left_bytes = if damage::is_rot() { 12_288 } else { 0 };
         assert_eq!(
             (found.mismatched_bytes, found.repaired_bytes),
@@ -481,7 +482,7 @@ fn copies_are_compared_repaired_and_may_go_meanwhile() {
     });
 }
 
-/// The end of a job waits for the lock on the volume's keys. A cancellation of that job may get the lock first.
+/// To end a migration, the keeper needs the lock on the volume's keys. Here a cancellation of the same job gets that lock first.
 #[test]
 fn a_job_that_is_cancelled_while_its_end_waits_leaves_no_keys_that_the_record_does_not_know() {
     let world = SimWorld::seeded(180);
@@ -507,7 +508,8 @@ fn a_job_that_is_cancelled_while_its_end_waits_leaves_no_keys_that_the_record_do
             let pool = pool.clone();
             spawn(async move { jobs::control(&pool, "v", JobControl::Cancel).await })
         };
-        // Everything is copied, and the end of the job waits for the lock behind the cancellation.
+        // Wait until everything is copied. The keeper's task that ends the job then queues for the lock on the keys, behind the
+        // cancellation.
         until(&world, 30, "copied", || {
             let record = volume.record();
             let mut plexes = record.plexes.iter();
@@ -631,11 +633,12 @@ fn a_job_is_cancelled_after_keys_that_it_was_to_move_were_lost() {
     });
 }
 
-/// The keeper puts keys on a new disk without a command. A job that starts on that disk at the same moment must not be refused.
+/// When a disk is added, the keeper puts a copy of the volume's keys on it. A job that is started for the volume at the same
+/// moment must not be refused.
 #[test]
 fn a_job_begins_while_keys_come_to_the_new_disk() {
     let mut beside = 0;
-    // The keys arrive about 470 ms after the disk was added.
+    // The keeper adds the copy of the keys about 470 ms after the disk was added. Try delays from 460 ms to 480 ms.
     for delay in (4600..4800)
         .step_by(5)
         .map(|tenth| Duration::from_micros(tenth * 100))

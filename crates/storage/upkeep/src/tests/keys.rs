@@ -5,7 +5,8 @@ use page_store::ReplicaHealth;
 use volume_manager::pool::jobs::Migrate;
 use volume_manager::pool::{devices, jobs};
 
-/// An unused device may be dead without the pool having noticed.
+/// A replica of the keys is lost, and one of the two devices that could take the new replica has died unnoticed. The new replica
+/// must go to the other one.
 #[test]
 fn keys_go_to_a_device_that_works_when_another_one_turns_out_not_to() {
     for unused in 0..2 {
@@ -179,7 +180,8 @@ async fn until_current_on(world: &SimWorld, volume: &Volume<SimDevice>, devices:
     panic!("{:?}", region.health_now().await);
 }
 
-/// A migration that names the devices of the keys decides how many replicas there are, then and later.
+/// If a migration names devices for the keys, each of them gets a replica. The number of replicas is also stored as the wanted
+/// number for later repairs.
 #[test]
 fn a_migration_makes_a_copy_of_the_keys_on_each_device_it_names() {
     for (created_on, keys_to, expected) in [
@@ -187,7 +189,8 @@ fn a_migration_makes_a_copy_of_the_keys_on_each_device_it_names() {
         (&["d0"], &["d2", "d3", "d4"], &["d2", "d3", "d4"]),
         (&["d0"], &["d4"], &["d4"]),
         (&["d0", "d1", "d2"], &["d4"], &["d4"]),
-        // If no device is named, the keys get as many replicas as those of a new volume, and one is beside the data.
+        // If no device is named for the keys, they get as many replicas as those of a new volume, with at least one on a device
+        // of the data.
         (&["d0"], &[], &["d1", "d3", "d4"]),
     ] {
         let world = SimWorld::seeded(245);
@@ -359,7 +362,7 @@ fn a_migration_ends_although_one_of_three_copies_of_the_keys_is_on_a_failed_devi
 
 #[test]
 fn keys_that_go_from_three_copies_to_one_never_depend_on_a_device_that_they_leave() {
-    // The last copy is one of the three, or a new one.
+    // The one copy that remains is either one of the original three (on d0), or a new one (on d3).
     for last in ["d0", "d3"] {
         let world = SimWorld::seeded(241);
         world.run(async {

@@ -11,8 +11,9 @@ async fn disk_of(pool: &TestPool, device: Uuid) -> usize {
     path.trim_start_matches("/disk").parse().unwrap()
 }
 
-/// One device of a striped copy is evacuated. The replacement copy shares its other column with the old copy, and clients keep
-/// writing there. The job must not copy to that column: its write could time out, and then land after a later write of a client.
+/// One device of a striped copy is evacuated. The job's new copy gets a new column in place of that device, and reuses the old
+/// copy's other column, where clients keep writing. The job must not copy data to the reused column: its write could time out,
+/// and then land after a later write of a client.
 #[test]
 fn nothing_is_copied_to_where_the_copy_that_is_replaced_has_its_data() {
     let world = SimWorld::seeded(400);

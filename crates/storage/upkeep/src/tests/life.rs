@@ -88,8 +88,8 @@ fn a_device_that_another_computer_serves_does_not_come_back() {
         let (first, life) = served(&world, 3).await;
         life.cancel();
         drop(first);
-        // The first server has lost two of its disks, and still writes its mark to the third. The second server serves the other
-        // two.
+        // Simulate that the first server has lost d0 and d1, but still writes its serving mark to d2. The second server serves d0
+        // and d1.
         let second = open_as(&world, &[0, 1], computer("stor2", 2))
             .await
             .unwrap();

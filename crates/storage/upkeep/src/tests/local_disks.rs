@@ -1,7 +1,7 @@
 //! Pools that are made of the local disks of several computers.
 //!
-//! [`net`] simulates the lenders and their links, and [`site`] the daemons. This module has the oracle. It uses only the records
-//! and the real places of the disks, and none of the pool's rules.
+//! [`net`] simulates the lenders and their links, and [`site`] the daemons. This module has the checks that judge the results.
+//! They use only the pool's records and the computer that each disk is really in, and none of the pool's own rules.
 
 use super::*;
 use page_store::ReplicaHealth;

@@ -99,7 +99,7 @@ fn the_keys_of_many_volumes_move_with_few_commits() {
         lose(&pool, "d1");
         until(&world, 60, "the keys move", || on_lost() == 0).await;
         assert!(pool.volumes().iter().all(|it| it.record().keys.len() == 3));
-        // Each volume has changed three times.
+        // Each volume's record has changed three times, but the volumes must have shared their commits.
         let needed = commits(&pool).await - before;
         assert!(needed < VOLUMES as u64 / 2, "{needed}");
     });
@@ -177,7 +177,8 @@ fn the_heartbeat_and_the_states_of_devices_need_no_lock() {
         let living = pool.clone();
         spawn(async move { servers::run_heartbeat(&living).await });
         assert_eq!(devices::states(&pool).await.len(), 2);
-        // The heartbeat also checks that each disk is still the same one.
+        // The heartbeat also checks that each disk has not been exchanged. It must notice a blank disk although the pool's lock
+        // is held.
         world.blank(1);
         let published = pool.published();
         let is_noticed = || published.devices.values().any(|it| !it.is_online());

@@ -8,7 +8,7 @@ fn is_done(event: &PoolEvent) -> bool {
     matches!(event, PoolEvent::JobDone { .. })
 }
 
-/// Gives a job something to copy.
+/// Fills the whole volume with data. A copy job skips holes, and would otherwise have nothing to copy.
 async fn without_holes(volume: &Volume<SimDevice>) {
     let data = bytes::Bytes::from(vec![1; MIB as usize]);
     for at in (0..volume.size_bytes()).step_by(data.len()) {
@@ -188,7 +188,8 @@ fn a_job_that_has_lost_its_place_is_listed_as_queued() {
         jobs::set_limit(&pool, Some(1)).await.unwrap();
         let volume = pool.volume_create(request("v", 2, 1, &[])).await.unwrap();
         let kind = JobName::Verify;
-        // The second job gets the place when the first has been idle for a second.
+        // Only one job may run at a time. The first job does no work, so after a second the engine queues it and lets the second
+        // job run.
         for id in [1, 2].map(Uuid::from_u128) {
             let job = pool.register_job(&volume, id, kind, Default::default(), &[]);
             job.set_progress(0, MIB);

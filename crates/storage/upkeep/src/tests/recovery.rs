@@ -8,7 +8,8 @@ use pool_config::PlexState;
 use volume_manager::pool::Recovery;
 use volume_manager::pool::{devices, jobs, recover_keys};
 
-/// Two disks and a witness, and a disk and a witness that nobody uses yet. Volume `v` is mirrored.
+/// Creates a pool of two disks and a tiebreaker, with the mirrored volume `v`. The world also has a spare disk (3) and a spare
+/// tiebreaker (4).
 async fn mirrored(world: &SimWorld) -> (TestPool, Client) {
     for mib in [64, 64, 32, 64, 32] {
         world.add(mib * MIB, 512);
@@ -127,7 +128,8 @@ fn the_disk_that_is_left_goes_on_and_a_new_one_mirrors_it() {
     });
 }
 
-/// The lost disk and the tiebreaker were served separately, and come back with their own changes. Those must be overwritten.
+/// The pool is recovered from d0, while d1 and the tiebreaker were served separately and have changes of their own. When they
+/// come back, those changes must be overwritten.
 #[test]
 fn what_comes_back_is_copied_to_and_never_believed() {
     let world = SimWorld::seeded(2);
@@ -289,8 +291,8 @@ fn crashes() {
     assert!(before > 3 && after > 0, "{before} {after}");
 }
 
-/// A device that was recorded as failed gets no vote in a recovery, because the pool could not commit anything then. But it is
-/// used again if it is the only device left.
+/// A device that was recorded as failed gets no vote in a recovery: the pool does not write to it, so a majority that needs it
+/// could never commit. But it is used again if it is the only device left.
 #[test]
 fn a_device_that_failed_counts_only_alone() {
     let world = SimWorld::seeded(5);

@@ -37,7 +37,8 @@ async fn half_copied(world: &SimWorld, pool: &TestPool) -> Client {
         record.plexes.iter().all(|plex| plex.is_attached())
     })
     .await;
-    // Until the old layout has drained, a write would make its region stale on d1.
+    // Wait until no I/O from before the attach is in flight. Until then, a write would not reach d1, and would make its region
+    // stale there.
     old.mirror().drained().await;
     let last = old.mirror().regions() - 1;
     let stale = old.mirror().stale_of(old.record().plexes[1].uuid).unwrap();
@@ -49,7 +50,8 @@ async fn half_copied(world: &SimWorld, pool: &TestPool) -> Client {
 async fn lose_a_flush(world: &SimWorld, pool: &TestPool) {
     world.fail(0, false, false, true);
     let volume = pool.volume("v").unwrap();
-    // The commit itself succeeds if the keys have a majority on other devices.
+    // Committing the keys causes a flush on d0. The result is ignored: the commit succeeds if the keys have a majority on other
+    // devices.
     drop(volume.private_region().unwrap().commit(&keys(1)).await);
     while devices::get(pool, "d0").await.unwrap().online {
         world.clock().sleep(Duration::from_millis(1)).await;
@@ -204,8 +206,8 @@ fn the_only_copy_of_a_volume_that_hangs_at_the_start_keeps_no_other_from_being_s
         let (pool, _) = open(&world, &[0, 1, 2]).await;
         assert!(pool.volume("v").unwrap().fault().is_some());
         assert_eq!(pool.volume("w").unwrap().fault(), None);
-        // The abandoned operation is a read, but the pool treats it as a possible write. So the volume is not opened until it
-        // ends.
+        // The operation that timed out is a read, but the pool treats every such operation as a write that may still land. So the
+        // volume cannot be reopened until the operation ends.
         assert!(pool.volume_reopen("v").await.unwrap().fault().is_some());
         world.resume(0);
         world.clock().sleep(Duration::from_secs(1)).await;
@@ -255,7 +257,7 @@ fn a_device_that_hangs_while_it_is_evacuated_is_taken_out_of_its_mirrors() {
             )
             .await;
             assert!(evacuating.await.is_err());
-            // A new job is refused while the hung write may still land on the log that the job would write.
+            // A new job would write the region log of `s`. It is refused, because the hung write may still land on that log.
             let refused = jobs::add_mirror(&pool, "s", &names(&["d2"]), None).await;
             assert!(refused.is_err());
             world.resume(0);
@@ -336,7 +338,8 @@ fn the_only_device_returns_after_failing_while_a_volume_moves() {
     fail_only_device_during("migrate");
 }
 
-/// Fails the device at every third write of a change, or at a sample of those, and brings it online.
+/// Runs a change of layout again and again, each time on a new pool with one disk. The disk dies after 2, 5, 8, ... writes, or at
+/// a sample of those points. It is then brought online again, and the data is checked.
 fn fail_only_device_during(change: &'static str) {
     for landed in random::Sample::one_in(4).of((2_u64..).step_by(3)) {
         println!("{change}, after {landed} writes");

@@ -90,7 +90,7 @@ fn a_new_pool_rebuilds_a_copy_after_ten_minutes_and_not_before() {
         assert_eq!(copies(&pool, "v").await, ["d0", "d2"]);
         assert_eq!(count(&events, "v: repair to d2 began"), 1);
         assert_eq!(count(&events, "v: repair done"), 1);
-        // The device is open for new data again when it is back.
+        // When d1 is back, it accepts new data again.
         let back = devices::online(&pool, "d1", source(&world, 1))
             .await
             .unwrap();
@@ -230,7 +230,8 @@ fn repair_keeps_to_the_named_devices_and_says_when_there_is_none() {
         );
         assert_eq!(confined.record().keys, keys);
 
-        // d4 replaces d1 in the placement of both volumes, although `v` no longer has data on d1.
+        // The replacement puts d4 in place of d1 among the allowed devices of both volumes, although `v` no longer has data on
+        // d1.
         pool.volume_delete("single").await.unwrap();
         jobs::replace(&pool, "d1", "d4", None).await.unwrap();
         until(&world, 60, "replaced", || is_whole(&confined)).await;
@@ -242,7 +243,8 @@ fn repair_keeps_to_the_named_devices_and_says_when_there_is_none() {
 
 #[test]
 fn a_repair_without_room_says_so_and_starts_when_there_is_room() {
-    // The second filler leaves room for the data, but not for the log.
+    // The volume `filler` uses up d2. With 24 MiB there is no room for the new copy's data. With 21 MiB there is room for the
+    // data, but not for the copy's log.
     for filler_mib in [24, 21] {
         let world = SimWorld::seeded(6);
         world.run(async {
@@ -279,7 +281,7 @@ fn a_device_that_returns_keeps_its_copy() {
         slow_repair(&world, &pool, "d1").await;
         let rate = JobControl::Rate(Some(MIB));
         jobs::control(&pool, "v", rate).await.unwrap();
-        // The region of the write has been copied to the new plex by then.
+        // Wait until the repair has copied the first region to the new plex. The write below goes to that region.
         sleep(&world, 15).await;
         assert_eq!(copies(&pool, "v").await, ["d0", "d1", "d2"]);
         assert!(client.write(7).await);
@@ -459,7 +461,8 @@ fn nothing_starts_while_suspended_off_or_beside_an_old_server_or_another_job() {
         repair::resume(&pool).await.unwrap();
         stays(RepairState::Off).await;
 
-        // The setting was made before the old server joined.
+        // A server with an older version joins, and automatic repair can no longer be turned on. Commit the setting directly, as
+        // if it had been made before that server joined.
         pool.withhold([Feature::AutomaticRepair].into());
         let refused = repair::set_after(&pool, RepairAfter::Seconds(5)).await;
         assert!(matches!(refused, Err(PoolError::ServerTooOld { .. })));

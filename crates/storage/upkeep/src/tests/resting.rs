@@ -16,8 +16,8 @@ async fn all_rest(world: &SimWorld, pool: &TestPool) {
     until(world, 20, "rest", || awake(pool).is_empty()).await;
 }
 
-/// Creates a plain volume on d0 and a mirrored one on d1 and d2, and waits until they rest. A test must finish long before the
-/// periodic timer marks them as changed.
+/// Creates a plain volume on d0 and a mirrored one on d1 and d2, and waits until the keeper no longer scans them. A timer marks
+/// every volume as changed once in 5 minutes. A test must finish well before that, or the timer would hide a missing wake-up.
 async fn resting(world: &SimWorld) -> (TestPool, Arc<EventList>, [Arc<Volume<SimDevice>>; 2]) {
     let (pool, events) = pool(world, &[64; 4]).await;
     let plain = pool.volume_create(request("plain", 2, 1, &["d0"])).await;

@@ -1,5 +1,5 @@
-//! Pools with random histories are restored to new devices of the same sizes. The oracle is the pool itself: it exists, so a
-//! placement exists.
+//! Pools with random histories are restored from a backup to new devices of the same sizes. The volumes fitted on the original
+//! devices, so the restore must find a placement for them too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,7 +34,7 @@ fn new_disk(world: &SimWorld, size_bytes: u64) -> DeviceSource<SimDevice> {
     }
 }
 
-/// Adds the witness as the daemon does.
+/// Adds a tiebreaker if the pool needs one, as the daemon does.
 async fn add_witness(world: &SimWorld, pool: &TestPool) {
     if devices::witness_needed(pool).await {
         let disk = new_disk(world, WITNESS_BYTES);
@@ -110,7 +110,8 @@ async fn random_step(world: &SimWorld, pool: &TestPool, step: u64) {
     world.clock().sleep(Duration::from_secs(3)).await;
 }
 
-/// Creates the volumes in planned space, with the keeper running between them.
+/// Reserves the space of `plan`, and creates the volumes in it. The keeper runs between the creations, and must not use that
+/// space.
 async fn restore(world: &SimWorld, pool: &TestPool, wanted: Wanted<'_>, plan: &Plan) {
     pool.hold_plan(wanted, plan).await.unwrap();
     for request in wanted.volumes {
@@ -124,8 +125,8 @@ async fn restore(world: &SimWorld, pool: &TestPool, wanted: Wanted<'_>, plan: &P
     pool.release_plan().await;
 }
 
-/// Runs one history, and restores its pool. Returns whether the search alone placed the volumes, and whether the backup needed a
-/// record of their placement.
+/// Builds a pool with random commands, and restores its volumes to new devices. Returns two flags: whether the search for a
+/// placement succeeded without help, and whether the backup had to record where the volumes were.
 async fn history(world: &SimWorld) -> (bool, bool) {
     let old = new_pool(world).await;
     for step in 0..world.chance(10..40) {
@@ -175,7 +176,7 @@ async fn history(world: &SimWorld) -> (bool, bool) {
             assert!(request.on.is_empty() || used.all(|device| request.on.contains(device)));
         }
     }
-    // A backup of an older version has no record of the placement, and gets this plan.
+    // Backups of older versions do not record where the volumes were. Check the plan that the search finds for such a backup.
     let without_record = found.clone().or_else(|| find_sharing(wanted, &rooms));
     for (request, plan) in requests.iter().zip(without_record.iter().cycle()) {
         check(request, plan.get(&request.name)).unwrap();
@@ -216,7 +217,8 @@ fn a_pools_own_backup_fits_devices_of_the_same_sizes() {
         recorded += u64::from(is_recorded);
     }
     println!("of {count} histories, {recorded} needed a record; the search missed {missed:?}");
-    // Both must be rare: backups of older versions have no record of the placement, and older versions cannot read such a record.
+    // Both cases must be rare. If the search fails, a backup of an older version cannot be restored, because it does not record
+    // the placement. If a backup needs that record, older versions cannot read it.
     assert!(missed.len() as u64 * 40 <= count, "{missed:?}");
     assert!(recorded * 5 <= count, "{recorded}");
 }
@@ -254,7 +256,7 @@ fn the_search_leaves_room_for_volumes_with_fewer_choices() {
     let whole = |device: &str, mib| vec![BTreeMap::from([(device.to_owned(), mib * MIB)])];
     assert_eq!(plan["a"].copies[0].columns, whole("d0", 600));
     assert_eq!(plan["b"].copies[0].columns, whole("d1", 1500));
-    // Each copy needs a large and a small device.
+    // A copy of 116 MiB fits only on one device of 80 MiB together with one of 40 MiB.
     assert!(plan_for(&[request("m", 116, 2, &[])], &[80, 80, 40, 40]).is_some());
     assert!(plan_for(&[request("m", 120, 2, &[])], &[80, 80, 40, 40]).is_none());
 }
@@ -272,7 +274,7 @@ fn columns_share_a_device_only_as_the_last_resort() {
     let (quorum, rooms) = (&[], rooms_of(&[16, 16]));
     assert_eq!(find(Wanted { volumes, quorum }, &rooms), None);
     let plan = find_sharing(Wanted { volumes, quorum }, &rooms).unwrap();
-    // The copies still share no device.
+    // Columns of one copy now share a device, but `check` confirms that the two copies do not.
     check(&volumes[0], plan.get("s")).unwrap();
 }
 
@@ -296,7 +298,8 @@ fn a_record_that_cannot_hold_its_volume_is_refused() {
 
 #[test]
 fn a_device_that_has_grown_can_need_a_larger_successor() {
-    // Grown from 1 GiB to 2 GiB, it has kept its configuration area of 16 MiB.
+    // A device that has grown from 1 GiB to 2 GiB keeps its configuration area of 16 MiB. A new device of 2 GiB has one of
+    // 32 MiB. So if the grown device is full, its successor must be 16 MiB larger.
     let used_bytes = (2048 - 17) * MIB;
     assert_eq!(size_for(used_bytes, 2048 * MIB), 2064 * MIB);
     assert_eq!(size_for(2015 * MIB, 2048 * MIB), 2048 * MIB);

@@ -14,7 +14,8 @@ fn document(name: &str, length_bytes: usize) -> DocumentRecord {
     }
 }
 
-/// A large device has room for more configuration than a small one.
+/// A large device has room for more configuration than a small one. While the small device is missing, the configuration must not
+/// grow beyond what that device can hold.
 #[test]
 fn the_configuration_does_not_outgrow_a_small_device_that_is_away() {
     let world = SimWorld::seeded(906);
@@ -117,7 +118,8 @@ fn what_was_created_while_one_of_three_disks_was_out_gets_three_copies_of_its_ke
                 let all = pool.volumes_and_stores().into_iter();
                 Vec::from_iter(all.map(|it| it.record().keys.len()))
             };
-            // The last one is the slab, which opens with either of two copies.
+            // The numbers are the copies of the keys of the thick volume, the thin volume and the slab. The slab may keep two
+            // copies, because it can be opened with either of them.
             assert_eq!(copies(), [1, 1, 2]);
 
             devices::online(&pool, "d2", source(&world, 2))

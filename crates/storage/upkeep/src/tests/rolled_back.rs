@@ -13,7 +13,7 @@ use pool_device::mark::Server;
 use volume_manager::pool::Feature;
 use volume_manager::pool::{devices, recover_keys, servers};
 
-/// Longer than it takes to record a counter everywhere.
+/// Longer than it takes until a device's counter, by which a reverted disk is recognized, is recorded on all devices.
 pub(super) const RECORDED: Duration = Duration::from_secs(5);
 
 pub(super) fn live(pool: &TestPool) {
@@ -51,7 +51,7 @@ pub(super) struct Site {
     pub(super) pool: TestPool,
     pub(super) events: Arc<EventList>,
     pub(super) client: Client,
-    /// The data at the time of the snapshots.
+    /// A client whose model has the data of `v` at the time when the images in `snapshots` were taken.
     old: Client,
     pub(super) snapshots: Vec<Image>,
 }
@@ -95,7 +95,7 @@ pub(super) fn rollbacks(events: &EventList) -> Vec<String> {
 
 pub(super) async fn generation(volume: &Volume<SimDevice>) -> u32 {
     let state = volume.private_region().unwrap().load().await.unwrap();
-    // Derive it from the key, because the generation field is reset at a reboot.
+    // `keys(n)` stores the key `n + 1`. Derive the generation from that key, because the `generation` field is reset at a reboot.
     state.registrants.values().next().unwrap().key.0 as u32 - 1
 }
 
@@ -424,8 +424,8 @@ fn an_idle_pool_writes_no_counter_and_neither_does_one_with_an_older_server() {
 fn two_replicas_of_keys_that_return_one_after_the_other_do_not_bring_old_keys_back() {
     let world = SimWorld::seeded(3290);
     let snapshots = world.run(async {
-        // Two replicas exist only while the keeper changes their number. So no keeper runs, and the test advances the counters
-        // itself.
+        // This test needs keys with exactly two replicas, and the keeper would soon change that number. So no keeper runs, and
+        // the test advances the device counters itself.
         let pool = start_without_keeper(&world, &[], Counters::new()).await;
         let record_counters = async || {
             let devices = pool.device_view().await.devices;

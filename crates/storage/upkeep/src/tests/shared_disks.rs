@@ -166,7 +166,8 @@ pub(super) struct Truth {
     pub(super) servers: RefCell<Vec<Rc<Serving>>>,
     sent: Cell<u64>,
     pub(super) acknowledged: Cell<u64>,
-    /// The last acknowledged value of a second number. Servers answer reads of it from memory, as they do for registrations.
+    /// The last acknowledged value of a second test number, which is stored in a document of the configuration. Servers answer
+    /// reads of it from memory, as they do for registrations.
     noted: Cell<u64>,
     pub(super) answers: Cell<u64>,
     pub(super) takeovers: Cell<u64>,
@@ -203,7 +204,7 @@ impl Truth {
         self.answers.set(self.answers.get() + 1);
     }
 
-    /// As [`Truth::read`], for the number that a server answers from memory.
+    /// As [`Truth::read`], but for the number in the configuration, which a server answers from memory without reading a disk.
     async fn recall(&self, world: &SimWorld) {
         let known = self.noted.get();
         let Some(server) = self.pick(world) else {

@@ -91,7 +91,7 @@ fn a_hard_disk_with_a_long_queue_is_busy_and_not_slow() {
             });
         }
         assert_eq!(troubles_after(&world, &pool, 20).await, [None; 3]);
-        // The same queue with a quarter of the rate.
+        // Keep the same load, but reduce the disk to a quarter of its speed. Now it must count as slow.
         world.hard_disk(2, 10_000_000);
         let troubles = troubles_after(&world, &pool, 45).await;
         assert!(
@@ -122,7 +122,8 @@ fn a_disk_that_hangs_again_stays_out_for_longer_and_is_never_failed() {
             until(&world, 400, "the copy is back", || is_whole(&volume)).await;
             (world.time() - since).as_secs()
         };
-        // The write itself ends 4 s after its copy was detached, and the probe that notices that comes a little later.
+        // The ranges are the seconds for which the copy stays detached after each further hang. After the first hang it waits
+        // only for the hung write, which ends 4 s after the detach, and for the probe that notices that.
         for seconds in [4..10, 10..13, 20..23, 40..43, 80..83] {
             let found = stays_out_for().await;
             assert!(seconds.contains(&found), "{found} s are not in {seconds:?}");
@@ -263,7 +264,8 @@ fn the_errors_of_a_dead_disk_are_an_outage_and_those_of_a_bad_sector_are_not() {
     });
 }
 
-/// The heartbeat and the probes read these blocks repeatedly, and a hard disk does nothing else while it retries a bad sector.
+/// The heartbeat and the probes read the label, the serving mark and the device counter repeatedly. A hard disk does nothing else
+/// while it retries a bad sector, so a bad sector there must be rewritten after a few failed reads.
 #[test]
 fn a_bad_sector_in_the_label_the_mark_or_the_counter_is_rewritten_while_the_pool_is_served() {
     let ([first, second], counter) = (COPY_OFFSETS_BYTES, COUNTER_OFFSET_BYTES);

@@ -1,4 +1,5 @@
-//! Starts in which a voting device is recorded as failed, so it can be read but is not used.
+//! Starts of a pool whose majority needs a device that is recorded as failed. Its copy of the configuration can be read, but is
+//! not written.
 //!
 //! The pool then has no majority for commits. It still opens, and serves the volumes that need no commit. Bringing the device
 //! back restores the majority.

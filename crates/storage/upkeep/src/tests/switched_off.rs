@@ -15,7 +15,7 @@ struct Computer {
     world: SimWorld,
     truth: Rc<Truth>,
     number: u64,
-    /// The number of its boots. A process from an earlier boot can no longer do I/O.
+    /// How often it has been powered off. A process from an earlier boot can no longer do I/O.
     boot: Cell<u64>,
     /// The disks that its process has open.
     open: RefCell<Vec<Arc<SimDevice>>>,
@@ -39,7 +39,8 @@ impl Computer {
         self.world.clock().sleep(pause).await;
     }
 
-    /// Opens a disk for a process of this boot.
+    /// Opens a disk for a process that was started in the boot with the number `boot`. If the computer has been powered off
+    /// since, the handle does no I/O.
     fn device(&self, boot: u64, disk: usize) -> Arc<SimDevice> {
         let device = self.world.device(disk);
         if self.boot.get() != boot {

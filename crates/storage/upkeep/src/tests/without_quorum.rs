@@ -60,7 +60,8 @@ async fn free_of(pool: &TestPool) -> Vec<u64> {
     devices.iter().map(|info| info.free_bytes).collect()
 }
 
-/// A detach that waits for a quorum keeps the volume's plexes locked.
+/// A detach that waits for a quorum keeps the volume's plexes locked. A cancellation needs that lock, and must be refused in time
+/// instead of hanging.
 #[test]
 fn a_job_is_not_cancelled_while_a_copy_cannot_be_taken_out() {
     let world = SimWorld::seeded(220);
@@ -184,7 +185,7 @@ fn nobody_gets_the_space_of_a_removed_copy_while_a_write_may_land_there() {
             spawn(async move { volume.write(0, data(2)).await })
         };
         world.clock().sleep(Duration::from_millis(10)).await;
-        // The header reaches one disk of three.
+        // Let the commit's header reach only one disk of three, so that the outcome of the commit is unknown.
         for disk in [1, 2] {
             world.inject(disk, on_config(Effect::Error).after(1).once());
         }
@@ -207,7 +208,8 @@ fn nobody_gets_the_space_of_a_removed_copy_while_a_write_may_land_there() {
     });
 }
 
-/// The end of a job has moved the keys, but the commit that records this has failed. A cancellation moves the keys back.
+/// A migration has moved the volume's keys to the new device, but the commit that ends the job has failed. Cancelling the job
+/// must move the keys back.
 #[test]
 fn a_job_that_is_cancelled_after_its_keys_were_moved_gives_them_back() {
     let world = SimWorld::seeded(240);
@@ -275,7 +277,7 @@ fn a_job_that_is_cancelled_after_its_keys_were_moved_gives_them_back() {
 /// Deletes v with a commit that reaches one disk of three.
 async fn delete_without_a_word(pool: &TestPool, world: &SimWorld) {
     for disk in [1, 2] {
-        // Nothing but the header is written for a deletion.
+        // The commit of a deletion writes no pages, only its header. So fail the very first write.
         world.inject(disk, on_config(Effect::Error).once());
     }
     assert!(pool.volume_delete("v").await.is_err(), "it is not known");

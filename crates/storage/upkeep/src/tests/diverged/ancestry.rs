@@ -1,9 +1,10 @@
-//! Devices whose counters cannot show whether they have the pool's history.
+//! Devices whose counters no longer show whether they descend from this pool or from a separately served copy of it.
 
 use super::*;
 use volume_manager::pool::{devices, servers};
 
-/// Serves `disks` so often that their counters forget all earlier openings.
+/// A device's counter remembers only the last `MAX_SPANS` times that the pool was opened. This opens the pool on `disks` so often
+/// that their counters remember none of the earlier times. Returns the counters.
 fn serve_often(world: &mut SimWorld, disks: &[usize], known: Counters) -> Counters {
     (0..2 * MAX_SPANS as u64).fold(known, |known, opening| {
         serve_once(world, 100 + opening, disks, known)
@@ -55,7 +56,8 @@ fn a_copy_is_not_overwritten_by_an_original_that_was_opened_more_often() {
 fn a_server_that_missed_all_openings_waits_for_an_operator_and_a_device_returns() {
     let (mut world, site) = original(1220);
     serve_often(&mut world, &[1, 2], Counters::new());
-    // These disks could as well be a copy, which would replace the pool or overwrite d0.
+    // d1 and d2 no longer remember any start of the pool that this server knows. So they could be a separately served copy, which
+    // must neither replace the pool nor overwrite d0. Opening is refused.
     for (disks, claim) in [(&ALL[1..], None), (&ALL[1..], Some(2)), (&ALL[..], None)] {
         let trial = world.after(Stop::Kill, 4);
         let known = servers::counters(&site.pool);
@@ -119,7 +121,8 @@ fn a_disk_that_was_recovered_and_used_separately_does_not_come_online() {
         pool.volume_create(request("new", 1, 1, &[])).await.unwrap();
         pool.close().await.unwrap();
     });
-    // The other pool has kept its majority, or was recovered too.
+    // d0 has been used alone. The pool that refuses it either still has its majority (d1 and d2), or was itself recovered from
+    // d1.
     for disks in [&[1, 2][..], &[1]] {
         let next = world.after(Stop::Kill, 4);
         next.run(async {

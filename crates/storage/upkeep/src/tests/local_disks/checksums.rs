@@ -76,8 +76,8 @@ async fn rot_beside_a_write(site: &Site, server: &Server, number: u64) {
     write(server, 8192, number).await;
 }
 
-/// Waits until the other server has settled its copy alone. Also returns how many bytes it has accepted although they failed
-/// their checksums.
+/// Waits until the former standby serves the pool, has detached the other copy, and has settled all dirty regions of its own
+/// copy. Returns that server, and how many bytes it has accepted as good although they failed their checksums.
 async fn after_failover(site: &Rc<Site>) -> (Server, u64) {
     let has_settled = async |pool: &LentPool| {
         let volume = pool.volume("v").unwrap();
@@ -128,7 +128,8 @@ fn a_standby_that_has_restarted_reports_the_rot_that_it_accepts() {
         site.net.power_off('a');
         site.net.kill('b');
         let (server, accepted_bytes) = after_failover(&site).await;
-        // An unreadable block has no data to accept.
+        // Two blocks are accepted: the newly written one and the damaged one. If the damage is an unreadable sector, that block
+        // has no data to accept, so only one is.
         let expected_bytes = if damage::is_rot() { 8192 } else { 4096 };
         assert_eq!(
             (read(&server, 8192).await, accepted_bytes),
@@ -144,7 +145,8 @@ fn a_clean_stop_just_after_a_failover_accepts_no_rot() {
         let (site, server) = with_stored_block(&world).await;
         rot_beside_a_write(&site, &server, 2).await;
         site.net.power_off('a');
-        // The keeper must not store the checksums first.
+        // Keep the new server's keeper from working. It would settle the dirty region and store its checksums before the clean
+        // stop.
         site.on_opening(|server| server.pool.hold_keeper());
         let server = site.server().await;
         site.on_opening(|_| {});
@@ -234,7 +236,8 @@ fn a_block_that_no_copy_has_costs_only_that_block() {
             Vec::from_iter(damage.iter().map(|it| (it.offset_bytes, it.length_bytes))),
             [(0, 4096)]
         );
-        // The old bytes of that block must not become good data, even if its extent is in doubt.
+        // Server `a` still has the old bytes of the lost block. Make the block's extent dirty with a nearby write, and restart
+        // `a` alone. Settling the extent must not accept those old bytes as good data.
         write(&server, 8192, 4).await;
         site.net.power_off('b');
         site.net.kill('a');
@@ -253,7 +256,8 @@ fn a_block_that_no_copy_has_costs_only_that_block() {
 
 #[test]
 fn after_a_restart_of_both_the_later_server_wins_with_a_few_blocks_that_nobody_has_read() {
-    // The columns: the number of rotten blocks, whether a guest reads the first, and whether the returning server's data wins.
+    // Each case has: the number of blocks with flipped bits on `b`, whether a guest reads the first of them before `a` returns,
+    // and whether the data of `a` then replaces them.
     for (blocks, is_read, wins) in [(1, false, true), (1, true, false), (17, false, false)] {
         let world = SimWorld::seeded(1);
         world.run(async {
@@ -353,7 +357,8 @@ fn damage_that_is_pinned_before_settling_keeps_the_remembered_checksum() {
                 .once(),
         );
         write(&server, 0, 2).await;
-        // Make the standby forget this write. Otherwise the takeover would settle the chunk from memory at once.
+        // Make the standby's lender forget what a nearby block holds. If it remembered all blocks of the chunk, the takeover
+        // would settle the chunk at once, and this test needs it unsettled.
         site.net.forget(on_b(&site, &server, 8192));
         site.net.power_off('a');
         site.on_opening(|server| server.pool.hold_keeper());
@@ -424,7 +429,8 @@ fn a_damaged_page_of_dirty_regions_costs_nothing_if_the_other_log_confirms_its_s
             site.on_opening(|server| server.pool.hold_keeper());
             let volume = site.server().await.pool.volume("v").unwrap();
             assert!(volume.mirror().dirty().is_empty());
-            // While the volume has another copy, opening it does not wait for a log whose read fails only after a delay.
+            // With `LATE` damage, the read of the log fails only after a long delay. Opening the volume does not wait for it
+            // while there is another copy, so only one copy is complete then.
             let is_late = damage::kind() == damage::Damage::LATE;
             assert_eq!(volume.mirror().complete_copies(), 2 - usize::from(is_late));
         });

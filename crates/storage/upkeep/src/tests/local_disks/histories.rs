@@ -27,15 +27,18 @@ use silent::{Audit, Checksums};
 
 const COMPUTERS: [char; 3] = ['a', 'b', 'w'];
 
-/// The seeds that the test of conversions uses. From the start of this range on, every even seed has thin volumes.
+/// The seeds of the test that converts volumes between thick and thin. Every even seed from 200 on has such conversions, unless
+/// its disks damage data.
 const CONVERTING_SEEDS: std::ops::Range<u64> = 200..400;
 
 #[derive(Debug, Default)]
 struct Counts {
     histories: u64,
-    /// Power losses of all computers, each followed by a start and a check of all items. The faults below are not among them.
+    /// Simulated power losses of all computers at once, each followed by a start and a check of all test data. They are not
+    /// counted in `power_losses`.
     crash_points: u64,
-    /// Crash points between the landing of a write and its answer. The others directly follow an acknowledgement.
+    /// Crash points after a write has reached a disk and before the disk has answered. All other crash points directly follow an
+    /// acknowledgement to a client.
     crashes_in_writes: u64,
     /// Crash points while a link was cut, or a computer was down or frozen.
     crashes_in_faults: u64,
@@ -50,14 +53,15 @@ struct Counts {
     cuts: u64,
     freezes: u64,
     dead_disks: u64,
-    /// Faults that struck while the voters were not three disks of three computers.
+    /// Faults that began while the pool did not have exactly three voters, or while its lock was held so that they could not be
+    /// counted.
     between_voters: u64,
     removals: u64,
     conversions: u64,
     /// Answers that came from a thin volume.
     thin_answers: u64,
     takeovers: u64,
-    /// Volumes that a takeover has opened with a complete list of announced writes.
+    /// Volumes that a takeover has opened with a complete list of the writes that the old server had announced to the standby.
     exact_takeovers: u64,
     late_writes: u64,
     answers: u64,
@@ -73,13 +77,15 @@ struct History {
     numbers: RefCell<BTreeMap<Item, Numbers>>,
     /// The requests in flight: the server, the item, and whether it is a write.
     unanswered: RefCell<BTreeSet<(char, Item, bool)>>,
-    /// The pool was protected, and has met at most one fault since.
+    /// True if the pool could survive the loss of any one computer, and has had at most one fault since. No request may fail
+    /// then.
     is_safe: Cell<bool>,
     /// The operator converts the volumes.
     converts: bool,
     /// The computer that the operator is removing.
     leaving: Cell<Option<char>>,
-    /// On average, one in this many crash points is checked. `None` in the copy of the history that a crash point makes.
+    /// On average, one in this many crash points is checked. It is `None` in the clone of a history that is made to check a crash
+    /// point, so that the clone makes no crash points of its own.
     checks_one_in: Option<u64>,
     counts: Rc<RefCell<Counts>>,
     audit: Audit,
@@ -122,7 +128,8 @@ impl History {
         panic!("seed {}: {what}\n{}", self.seed, self.site.story());
     }
 
-    /// Gives the operator's next command towards a protected pool of all disks, or towards removing a computer.
+    /// Acts as the operator for one round. It removes the computer in `leaving`, if any. Then it adds or brings back each working
+    /// disk, and gives each volume a second copy. In some histories it also switches checksums or converts volumes.
     async fn operate(&self, server: &Server) -> Result<(), PoolError> {
         let (pool, net) = (&server.pool, &self.site.net);
         if let Some(computer) = self.leaving.get() {
@@ -179,7 +186,8 @@ impl History {
         Ok(())
     }
 
-    /// Makes a thick volume thin soon, and a thin one thick seldom. The rate makes the job long enough to meet faults.
+    /// Sometimes converts a random volume: a thick one to thin with a chance of 1 in 4, and a thin one to thick with 1 in 40.
+    /// Most conversions get a rate limit, so that they last long enough to meet faults.
     async fn convert(&self, pool: &LentPool) -> Result<(), PoolError> {
         let (name, _) = self.pick(&VOLUMES).unwrap();
         let record = pool.volume(name)?.record();
@@ -214,14 +222,16 @@ impl History {
                     .all(|it| it.online && it.closed.is_none() && it.config_current)
                 && is_protected(pool).await
         };
-        // Stop creating unreadable sectors. Their errors are slow, so new ones would appear faster than a disk can report them.
+        // Stop creating unreadable sectors. A read of such a sector takes long to fail, so new ones would appear faster than the
+        // pool can find and repair them.
         let reading = self.audit.auditor.pause_unreadable_sectors();
         if !reading.is_zero() {
             self.site.net.sleep(reading).await;
         }
         let what = format!("seed {}: the pool is protected", self.seed);
         let server = loop {
-            // A disconnection takes two seconds to show, and a takeover may be under way.
+            // Check twice, 2.5 s apart. The pool notices a lost connection only after two seconds, and a takeover may be under
+            // way.
             let server = self.site.until(&what, &is_complete).await;
             self.site.net.sleep(ms(2500)).await;
             if server.answer(is_complete(&server.pool)).await == Some(true) {
@@ -238,7 +248,7 @@ impl History {
     }
 }
 
-/// Prints the command that repeats a history, if that fails.
+/// Prints the command that replays the history with this seed, if it is dropped during a panic.
 struct Replay(u64);
 
 impl Drop for Replay {
@@ -296,7 +306,7 @@ fn run(seed: u64, checks_one_in: u64, counts: &Rc<RefCell<Counts>>) {
                 operator.site.net.sleep(ms(300)).await;
             }
         });
-        // The first storm of faults happens while the operator sets the pool up.
+        // The first burst of overlapping faults happens while the operator is still setting the pool up.
         history.storm().await;
         for _ in 0..6 {
             history.recover().await;

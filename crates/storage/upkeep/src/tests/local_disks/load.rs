@@ -16,11 +16,11 @@ enum Load {
     Mixed,
     AfterSnapshot,
     Thin,
-    /// Writes that do not wait in the queue.
+    /// Writes that bypass the queue which limits the requests in flight on each disk.
     Unbounded,
 }
 
-/// Whether the lease holds during the load and the sweeps after it.
+/// Whether the active server keeps its lease during the load, and afterwards until its region logs are clean.
 fn lease_holds(load: Load, seed: u64) -> bool {
     let world = SimWorld::seeded(seed);
     world.run(async {
@@ -118,7 +118,7 @@ fn writes_need_the_queue() {
 
 #[test]
 fn reads_and_writes_keep_the_lease() {
-    // With seed 6, the lease is lost if a disk's queue starts by allowing 32 requests in flight.
+    // A short run uses seed 6, which loses the lease if a disk's queue initially allows 32 requests in flight.
     for seed in if random::is_long() { 1..=30 } else { 6..=6 } {
         assert!(lease_holds(Load::Mixed, seed), "seed {seed}");
     }

@@ -6,7 +6,7 @@ use volume::regions::Regions;
 use volume::regions::log_page::{self, Geometry, Kind, LOG_OFFSET, PAGE_BYTES};
 use volume_manager::pool::{devices, jobs};
 
-/// A region that has not been written before.
+/// The offset in bytes of the half-finished write. It lies in a region that has not been written before.
 const AT: u64 = 2 * MIB;
 
 /// Direct access to the disks of `v`, without the pool.
@@ -79,7 +79,7 @@ impl Copies {
         number
     }
 
-    /// Server b serves without a.
+    /// Starts server `b` while `a` stays down. Checks that `b` serves the old data, because it never got the write.
     async fn take_over(&self) -> Server {
         self.site.net.power_on('b');
         self.site.start('b');
@@ -165,7 +165,8 @@ fn the_write_is_undone_if_another_disk_of_its_copy_is_replaced() {
     });
 }
 
-/// The other server may have written its log and crashed, before it could record that this copy is detached.
+/// Server `b` may have written a newer, clean region log and then crashed, before it could record that the copy on `a` is
+/// detached. The dirty region in the older log of `a` must still be settled.
 #[test]
 fn a_newer_log_of_the_other_server_does_not_hide_the_write() {
     each_seed(3, async |copies, _| {

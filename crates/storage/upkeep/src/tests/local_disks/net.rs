@@ -1,7 +1,7 @@
 //! Simulates the lenders of several computers and the links between them, as in the crate `links`.
 //!
-//! - A computer has one fence, a ballot, for all its disks. Taking a disk raises the fence, and is answered when earlier writes
-//!   have ended and were flushed.
+//! - Each computer stores the highest ballot that it has seen, its *fence*, for all its disks. A server *takes* a disk to become
+//!   its only writer. That raises the fence, and is answered when earlier writes have ended and were flushed.
 //! - A daemon that meets a higher ballot restarts. Its lender restarts with it.
 //! - An operation waits while its link is silent, and its handle is disconnected after two seconds. A write that has failed in
 //!   this way may still land, until the disk is taken again.
@@ -34,26 +34,27 @@ enum Power {
 #[derive(Default)]
 struct Host {
     power: Power,
-    /// When the daemon ended.
+    /// When the daemon last ended.
     since: Duration,
     /// How often the daemon has ended.
     run: u64,
     boots: u64,
-    /// The time since which the computer is frozen: it neither sends nor answers. Its own handles do not count that time as a
-    /// silent link.
+    /// The time since which the computer is frozen: it neither sends nor answers. The connections that it has opened to other
+    /// computers do not time out while it is frozen.
     frozen: Option<Duration>,
     /// The extra delay of each message to or from its lender.
     delay: Duration,
     fence: Ballot,
     term: Option<Ballot>,
-    /// `None` until the daemon gets its first announcement.
+    /// The writes that the active server has announced to this computer. `None` until the daemon gets its first announcement.
     announced: Option<Announced>,
 }
 
 struct Disk {
     name: String,
     file: Arc<SimDevice>,
-    /// Each request to take the disk gets a token. This is the token that may write, or 0 for none.
+    /// A server must take a disk before it may write to it, and each such request gets a token. This is the token that may write
+    /// now, or 0 for none.
     writer: u64,
     /// The token of the latest request to take the disk, which may still be waiting.
     claim: u64,
@@ -124,9 +125,9 @@ impl State {
 pub(super) struct Net {
     pub(super) world: SimWorld,
     state: Arc<Mutex<State>>,
-    /// The number of writes that landed after their server had given them up.
+    /// The number of writes that reached a disk after their server had already seen them fail with a disconnection.
     pub(super) late_writes: Arc<AtomicU64>,
-    /// The number of volumes that were opened with a complete list of announced writes.
+    /// The number of volumes that a takeover has opened with a complete list of the writes that the old server had announced.
     pub(super) exact_takeovers: Arc<AtomicU64>,
 }
 
@@ -284,8 +285,8 @@ impl Net {
         self.lock().reaches(from, to)
     }
 
-    /// Raises the fence of `computer` to a new ballot of its own. That ballot is higher than those of all computers that it
-    /// reaches.
+    /// Prepares `computer` to take the pool over. It chooses a ballot that is higher than those of all computers that it reaches,
+    /// and makes its own lender refuse writes with lower ballots.
     pub(super) fn begin_term(&self, computer: char) {
         let mut state = self.lock();
         let mut seen: Vec<char> = state.hosts.keys().copied().collect();

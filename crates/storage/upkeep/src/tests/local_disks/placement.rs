@@ -15,7 +15,7 @@ struct Trial<'a> {
     disks: Vec<String>,
     dead: Option<String>,
     created: u64,
-    /// How often each command was done, and refused.
+    /// For each command: how often it was accepted, and how often it was refused.
     counts: &'a mut BTreeMap<&'static str, (u64, u64)>,
 }
 
@@ -149,7 +149,8 @@ impl Trial<'_> {
         let deadline = self.site.net.world.time() + ms(15_000);
         while self.dead.is_some() && !is_quiet(&self.server.pool).await {
             self.site.net.sleep(ms(100)).await;
-            // A job that shares extents with the dead disk waits for it.
+            // A job whose new copy reuses extents on the dead disk cannot end without that disk. So bring the disk back after
+            // 15 s.
             if let Some(dead) = self.dead.take_if(|_| self.site.net.world.time() > deadline) {
                 self.site.net.world.revive(self.site.net.disk(&dead));
                 self.server.bring_online(&dead, &dead).await.unwrap();
@@ -183,7 +184,7 @@ impl Trial<'_> {
                     .filter(|it| it.extents().all(is_online));
                 online.any(|it| !it.is_attached() || volume.mirror().missing_bytes(it.uuid) > 0)
             };
-            // Keys that move have their new copy before the old one leaves the record.
+            // Keys that are moving have more copies than wanted, because the new copy is added before the old one is removed.
             let moves_keys = |record: &VolumeRecord| record.keys.len() > record.keys_wanted.into();
             is_quiet(pool).await
                 && !places.config.volumes.values().any(moves_keys)
@@ -193,14 +194,16 @@ impl Trial<'_> {
         self.site
             .until("the quorums survive any machine", is_safe)
             .await;
-        // Beside a full disk, keys may still find room on another one. That change must not be blamed on the next command.
+        // Keys that lack a copy because a disk is full may still find room on another disk. Wait for that. Otherwise the change
+        // could happen during the next command, and `step` would think that a refused command has changed the records.
         let pool = &self.server.pool;
         if !Places::of(pool).await.quorums_survive() && self.is_full(pool).await {
             self.site.net.sleep(ms(5_000)).await;
         }
     }
 
-    /// Whether the keys may lack a place because a disk is full. Even then, the voters must survive the loss of any computer.
+    /// Whether a disk is too full for more copies of keys, which excuses keys that would not survive the loss of a computer.
+    /// Returns false unless the configuration's voters would survive such a loss, because a full disk is no excuse for them.
     async fn is_full(&self, pool: &LentPool) -> bool {
         let (places, devices) = (Places::of(pool).await, devices::list(pool).await);
         let has_no_room = |free| free < 2 * KEYS_COPY_BYTES;

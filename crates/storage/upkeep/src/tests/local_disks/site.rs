@@ -44,7 +44,7 @@ impl Server {
         or(answered, ended).await
     }
 
-    /// Adds a disk. The disks of `w` are witnesses.
+    /// Adds a disk to the pool. A disk of the witness computer `w` is added as a tiebreaker, which holds no data.
     pub(super) async fn add(&self, name: &str) -> Result<(), PoolError> {
         let source = self
             .net
@@ -111,7 +111,8 @@ pub(super) struct Site {
     /// The device counters that each computer has saved in its state directory.
     counters: RefCell<BTreeMap<char, Counters>>,
     pub(super) takeovers: Cell<u64>,
-    /// Smaller region logs, which each server uses when it opens the pool.
+    /// If set, each server applies these settings when it opens the pool. They make the region logs small, so that tests reach
+    /// their limits.
     pub(super) logs: Cell<Option<SmallLogs>>,
     on_opening: RefCell<Option<OnOpening>>,
     /// What has happened, for the message of a test that fails.
@@ -160,8 +161,9 @@ impl Site {
         site
     }
 
-    /// Creates the computers with `disks` of `mib` MiB each. The disks in `single` first form the pool of the single server `a`,
-    /// which has the volume `v`. Then the daemon of `a` starts with a lender.
+    /// Creates the computers with the space-separated `disks`, of `mib` MiB each. The disks in `single` first form a pool that
+    /// only server `a` uses, with the volume `v`. Then `a` is restarted as a daemon that lends its disks, so that other computers
+    /// can join.
     pub(super) async fn new(world: &SimWorld, disks: &str, mib: u64, single: &str) -> Rc<Site> {
         let net = Net::new(world);
         disks.split(' ').for_each(|name| net.plug(name, mib));
@@ -204,7 +206,7 @@ impl Site {
         }
     }
 
-    /// The last things that have happened.
+    /// The last 60 lines of the log of what has happened, for the message of a failing test.
     pub(super) fn story(&self) -> String {
         let lines = self.story.1.lock();
         lines[lines.len().saturating_sub(60)..].join("\n")
@@ -251,7 +253,8 @@ impl Site {
         self.until("a head serves", async |_| true).await
     }
 
-    /// Runs the daemon of a computer from now on. A witness needs none, but it must be started again after it was killed.
+    /// Runs the daemon of a computer from now on, and restarts it whenever it has ended. The witness only lends its disk, which
+    /// works without this call. But it too needs the call to be restarted after it was killed.
     pub(super) fn start(self: &Rc<Self>, computer: char) {
         let (site, net) = (self.clone(), self.net.clone());
         // Each computer's clock has a large offset, and runs up to 5% too fast or too slow.
@@ -330,7 +333,7 @@ impl Site {
         opened.ok()
     }
 
-    /// Stops a computer from standing by, permanently. Its lender keeps running.
+    /// Permanently stops the task that makes a computer stand by or serve. The computer still lends its disks.
     pub(super) fn stop(&self, computer: char) {
         let daemon = self.daemons.borrow_mut().remove(&computer);
         daemon.unwrap().cancel();

@@ -16,7 +16,7 @@ fn a_write_waits_for_a_silent_witness_when_the_other_server_dies() {
             .await
             .unwrap();
         site.until("the pool is protected", is_protected).await;
-        // This commit leaves the witness's copy of the configuration behind.
+        // Commit a setting while the witness is unreachable, so that the witness's copy of the configuration is out of date.
         net.cut('a', 'w');
         let after = RepairAfter::Seconds(5);
         repair::set_after(&server.pool, after).await.unwrap();

@@ -43,7 +43,7 @@ async fn store_settles_on(site: &Site, computers: &str) {
         .await;
 }
 
-/// Takes the free space of a disk with the volume `filler-DISK`.
+/// Uses up the free space of a disk, by creating and growing the volume `filler-DISK`.
 async fn fill_disk(server: &Server, disk: &str) {
     let name = format!("filler-{disk}");
     let filler = server
@@ -55,7 +55,8 @@ async fn fill_disk(server: &Server, disk: &str) {
     while grow().await.is_ok() {}
 }
 
-/// `v` has a copy on `a` and one on `b`. Its snapshot `s` has the number 1 in the first sector, which is not saved yet.
+/// Creates a pool in which `v` has a copy on `a` and one on `b`. The snapshot `s` of `v` has the number 1 in its first sector.
+/// That sector is not in the snapshot store yet, so the next write to it needs the store.
 async fn with_snapshot(world: &SimWorld, disks: &str) -> (Rc<Site>, Server) {
     let (site, server) = protected(world, disks).await;
     server.pool.store_sizes().step_bytes = MIB;
@@ -77,7 +78,8 @@ async fn with_store_on_the_standby(world: &SimWorld) -> (Rc<Site>, Server) {
         .await
         .unwrap();
     take(&server, "s").await.unwrap();
-    // A store does not follow while its volume has a job.
+    // Add the copy on `a` slowly. The keeper does not move a store while its volume has a job, so there is time to fill the disk
+    // of `a` first.
     jobs::add_mirror(&server.pool, "v", &names(&["a1"]), Some(4096))
         .await
         .unwrap();
@@ -98,7 +100,7 @@ async fn with_store_on_the_standby(world: &SimWorld) -> (Rc<Site>, Server) {
     (site, server)
 }
 
-/// Checks that a write of the first sector waits for a minute, and ends after `release`.
+/// Checks that a write to the first sector is still waiting after a minute, and that it completes once `release` has run.
 async fn write_waits_for(site: &Site, server: &Server, release: impl Future<Output = ()>) {
     let has_ended = Cell::new(false);
     let writing = async {
@@ -227,7 +229,8 @@ fn a_clean_stop_attaches_a_volume_and_its_store_again_together_or_not_at_all() {
     for missed in [None, Some("v"), Some(STORE)] {
         run(async |world| {
             let (site, server) = with_snapshot(world, "a1 b1 w1").await;
-            // A further write to this chunk does not need the store.
+            // This write saves the first chunk in the store. So the later write to the same chunk changes only the volume, and
+            // not the store.
             write(&server, 0, 2).await;
             if missed == Some(STORE) {
                 let_b_miss_a_write_to_the_store(&site, &server).await;

@@ -49,7 +49,8 @@ fn the_other_server_takes_over_and_its_new_slabs_get_their_second_copy_later() {
 
 #[test]
 fn a_failover_onto_a_damaged_sector_of_a_table_loses_nothing() {
-    // Without the pause, the block's checksum is in doubt at the failover. After the pause it is stored.
+    // `rest_ms` is the time between the writes and the failover. With 0, the checksum of the block with the slab's table is not
+    // stored yet, so it is in doubt. After 7 s it is stored.
     for rest_ms in [0, 7000] {
         let world = SimWorld::seeded(5402);
         world.run(async {
@@ -92,7 +93,8 @@ fn a_recovery_on_one_server_judges_a_thin_volume_by_its_slabs() {
         prepare(&server.pool).await;
         let mirrored = server.pool.volume_create(thin("mirrored", 8, 2, &[])).await;
         put(&mirrored.unwrap(), 0..2, 1).await;
-        // `on-a` makes the own copy of `single` go to b. `on-b` then makes b the fuller server.
+        // Put the thin volume `single` on `b` and its slab on `a`. A new volume or slab goes to the emptier server. So `on-a`
+        // first uses space on `a`, which sends the volume's own plex to `b`. `on-b` then makes `b` the fuller server.
         server
             .pool
             .volume_create(request("on-a", 4, 1, &["a1"]))
@@ -176,7 +178,7 @@ fn a_copy_stays_within_one_server_until_that_is_full() {
         put(&t, 0..40, 1).await;
         assert_eq!(devices("t").await, home);
 
-        // The next volume goes to the emptier server as a whole.
+        // The next thin volume has all its data on the other server, which is emptier.
         let u = server
             .pool
             .volume_create(thin("u", 8, 1, &[]))
@@ -192,7 +194,8 @@ fn a_copy_stays_within_one_server_until_that_is_full() {
             put(&t, end..end + 1, 1).await;
             end += 1;
         }
-        // Slabs leave 4 MiB free, and the smallest one needs room for its log too.
+        // The volume must spill over only when its first server is full. That server may still have a few MiB free: slabs leave
+        // 4 MiB unused, and the smallest slab needs room for its log too.
         let free_bytes = devices::get(&server.pool, &home[0])
             .await
             .unwrap()

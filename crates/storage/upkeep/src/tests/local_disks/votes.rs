@@ -25,7 +25,8 @@ async fn settles(site: &Site, votes: &str, keys: &str) -> Server {
     server
 }
 
-/// `a` serves a pool of `disks`, and `v` has a copy on `a` and one on `b`. No other server runs.
+/// Creates a pool of `disks` that `a` serves. Its volume `v` has a copy on `a` and one on `b`. No standby is started, so the
+/// other computers only lend their disks.
 pub(super) async fn protected(world: &SimWorld, disks: &str) -> (Rc<Site>, Server) {
     let site = Site::new(world, disks, 64, "a1").await;
     let server = site.server().await;
@@ -79,7 +80,8 @@ pub(super) async fn traffic(server: &Server, name: &str) -> (u64, u64) {
 
 #[test]
 fn votes_and_keys_stay_on_the_first_server_until_there_are_three_computers() {
-    // A server with two disks has its own tiebreaker file.
+    // Each case has the disks of `a`, and the computer of each vote while `a` is alone. Two disks have three votes, because `a`
+    // then adds a tiebreaker file.
     for (seed, (own, home)) in (0..).zip([("a1", "a"), ("a1 a2", "aaa"), ("a1 a2 a3", "aaa")]) {
         let world = SimWorld::seeded(seed);
         world.run(async {
@@ -156,7 +158,8 @@ fn a_full_disk_does_not_hold_up_the_removal_of_a_computer() {
             }
             let removed = server.remove(leaving).await;
             assert!(removed.is_ok(), "{leaving} {removed:?}\n{}", site.story());
-            // A second replica would only make the keys depend on two disks.
+            // Disk a3 is full, so the keys cannot have three replicas. They keep only one, because with two the majority would
+            // need both disks.
             settles(&site, "aaa", "a").await;
             assert_eq!(keys_generation(&server).await, 3);
             let shortage = server.pool.keys_shortage().await.unwrap();
@@ -198,7 +201,7 @@ fn a_computer_that_is_being_removed_stays_closed_when_it_returns() {
         assert!(device.online && device.closed.is_some());
         let refused = server.pool.volume_create(durable("x", 1, 1, &["b1"])).await;
         assert!(matches!(refused, Err(PoolError::DeviceUnusable { .. })));
-        // The operator changes their mind.
+        // The operator cancels the removal, by letting the disk accept data again.
         devices::reopen(&server.pool, "b1").await.unwrap();
         settles(&site, "abcw", "acw").await;
     });
@@ -332,7 +335,7 @@ fn a_disconnected_disk_is_not_failed_and_gets_only_the_changed_regions() {
         let volume = server.pool.volume("v").unwrap();
         assert!(volume.mirror().dirty().is_empty());
 
-        // A stall of one second is a pause, and nothing else.
+        // An interruption of the link for one second only delays the write. No copy is detached.
         site.net.cut('a', 'b');
         let mend = async {
             site.net.sleep(ms(1000)).await;
@@ -387,7 +390,8 @@ fn a_stale_copy_is_not_served_and_a_lone_server_falls_silent() {
     });
 }
 
-/// The first server has old copies of the configuration on the disks that have lost their votes.
+/// When `b` and `w` join, two of the three disks of `a` stop being voters, but keep old copies of the configuration. Those copies
+/// must not let `a` open the pool alone.
 #[test]
 fn the_disks_of_one_server_do_not_open_the_pool_but_can_be_recovered() {
     let world = SimWorld::seeded(1);

@@ -1,4 +1,5 @@
-//! A database's load on a new pool of two servers: its regions become wide, and recovery stays exact.
+//! A database's scattered writes on a pool of two servers. The regions become *wide*: they are logged as dirty as a whole. After
+//! a failure, the pool must still copy little more than the blocks that may differ.
 
 use block::join::{boxed, join_all};
 use volume::checksums::probes::{Rule, break_rule};
@@ -17,9 +18,10 @@ const STRIDE_BYTES: u64 = 4 * MIB;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Kind {
-    /// Its log has a list of extents.
+    /// A thick volume of 200 GiB. Its regions are so large that its log also lists the extents that are being written within
+    /// them.
     Large,
-    /// Its regions are small, and runs of neighbouring regions become wide together.
+    /// A thick volume of 12 GiB. Its regions are small, and runs of neighbouring regions become wide together.
     Small,
     /// A thin volume, whose slabs have small regions like those of `Small`.
     Thin,
@@ -54,8 +56,9 @@ impl Database {
             ..wanted
         };
         let volume = server.pool.volume_create(wanted).await.unwrap();
-        // Only the large volume reaches a limit of 8 GiB. The thin volume's chunks take little room in the slabs, and the small
-        // volume has too few extents. So those two get a lower limit.
+        // Regions become wide only when the pool's limit on dirty data is reached. The large volume reaches a limit of 8 GiB. The
+        // other two do not: the thin volume's chunks take little room in the slabs, and the small volume has too few extents. So
+        // they get a lower limit.
         let limit_bytes = if kind == Kind::Large {
             8 * GIB
         } else {
@@ -76,7 +79,8 @@ impl Database {
             last_number: Cell::new(0),
         };
         database.write(&server, 0..PLACES).await;
-        // The announcements to the standby begin at a sweep. The standby's list is complete after the flush of the next sweep.
+        // Keep writing for three sweeps of the region log, which are 2 s apart. The active server starts to announce writes to
+        // the standby at one sweep. The standby's list of them is complete only after the flush of the next sweep.
         for _ in 0..3 {
             database.site.net.sleep(ms(2100)).await;
             database.write(&server, PLACES - 50..PLACES).await;
@@ -105,7 +109,7 @@ impl Database {
         join_all((0..DEPTH).map(|_| boxed(writer()))).await;
     }
 
-    /// Does something while the guest writes to the last places, and waits for the end of those writes.
+    /// Runs `fault` while the guest writes to the last 200 places. Then stops the guest, and waits for its writes to end.
     async fn under_load(&self, server: &Server, fault: impl AsyncFnOnce()) {
         let goes_on = Cell::new(true);
         let places = (PLACES - 200..PLACES).cycle().take_while(|_| goes_on.get());
@@ -138,7 +142,8 @@ impl Database {
         )
     }
 
-    /// Whether both disks have the same data in all places. A thin volume has its places in slabs, which are verified instead.
+    /// Whether both copies have the same data in all blocks that the guest writes. It is always true for a thin volume, whose
+    /// data is in slabs and is not compared here.
     fn has_equal_copies(&self, server: &Server) -> bool {
         let block = |plex, place| {
             let ((disk, at), mut block) = (self.place(server, plex, place), [0; 4096]);
@@ -212,7 +217,8 @@ fn a_scattered_write_takes_one_disk_write_on_the_standby_also_after_minutes_with
         database.write(&server, 0..PLACES).await;
         database.site.net.sleep(ms(70_000)).await;
         let before = traffic(&server, "b1").await.1;
-        // Some pages of checksums are stored every 30 s, however many writes there are.
+        // The guest writes each place three times, so that the fixed cost matters less: some pages of checksums are stored every
+        // 30 s, however many writes there are.
         database
             .write(&server, (0..PLACES).cycle().take(3 * PLACES as usize))
             .await;
@@ -244,7 +250,8 @@ fn a_failover_leaves_only_the_last_writes_in_doubt_and_copies_only_those() {
         let server = site.server().await;
         site.on_opening(|_| {});
         let (in_doubt, missed) = work_bytes(&server);
-        // The standby lists all writes since the oldest one in flight.
+        // The standby's list of announced writes has all writes since the oldest one still in flight. So it can be several times
+        // as long as the guest's queue.
         let most = 16 * DEPTH as u64;
         assert!(
             in_doubt <= most * MIB && missed <= most * database.unit_bytes(),
@@ -256,7 +263,7 @@ fn a_failover_leaves_only_the_last_writes_in_doubt_and_copies_only_those() {
         database.write(&server, 0..100).await;
         site.net.power_on('a');
         site.until("the resync has ended", is_protected).await;
-        // The resync writes one page of checksums for each place.
+        // Allow for the pages of checksums: the resync writes one for each block that the guest has ever written.
         let blocks = traffic(&server, "a1").await.1 / BLOCK;
         assert!(blocks < 2 * PLACES + 2000, "{:?}: {blocks}", database.kind);
         database.assert_complete_on('a').await;
@@ -345,7 +352,8 @@ fn after_a_crash_of_both_a_read_settles_its_own_block_and_a_late_server_gets_wha
             site.net.power_on('a');
             site.until("the resync has ended", is_protected).await;
             let blocks = traffic(&server, "a1").await.1 / BLOCK;
-            // Single blocks between holes are copied without being compared, each with a page of checksums.
+            // Allow two blocks for each place. The resync copies a single block between holes without comparing it first, and
+            // writes a page of checksums with it.
             assert!(blocks < 2 * PLACES + 1000, "{is_late}: {blocks}");
             database.assert_complete_on('a').await;
         });
@@ -409,7 +417,7 @@ fn the_copies_become_equal_where_the_standby_has_forgotten_a_block_that_rots() {
         site.net.power_off('a');
         let server = site.server().await;
         assert_eq!(site.net.exact_takeovers.load(Ordering::SeqCst), 1);
-        // A block that a guest has seen must stay as it is.
+        // Read the damaged block as a guest. The resync must then keep this version, because a guest has seen it.
         let volume = server.pool.volume("db").unwrap();
         let (read, _) = volume.read(1000 * STRIDE_BYTES, aligned_buffer(4096)).await;
         read.unwrap();

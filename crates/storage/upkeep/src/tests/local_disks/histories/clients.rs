@@ -7,7 +7,7 @@ use volume_manager::pool::thin;
 /// The volumes, and their sizes in MiB. One MiB is a region, or with [`SmallLogs`] an extent.
 pub(super) const VOLUMES: [(&str, u64); 2] = [("v", 4), ("x", 12)];
 const REGION_BLOCKS: u64 = MIB / BLOCK;
-/// The most blocks that one write has. A power loss may leave any of them.
+/// The most blocks in one write. A power loss may keep any subset of a write's blocks.
 const LONGEST: u64 = 8;
 
 /// Blocks that are always written together, all with the same number.
@@ -33,7 +33,7 @@ impl Blocks {
     }
 }
 
-/// Blocks of a volume, or with `None` its keys.
+/// A unit of test data that clients write and check: a volume's name, and either some of its blocks or, with `None`, its keys.
 pub(super) type Item = (&'static str, Option<Blocks>);
 
 /// The numbers of the last write that was sent to an item, and of the last that was acknowledged.
@@ -43,7 +43,8 @@ pub(super) struct Numbers {
     pub(super) acknowledged: u64,
 }
 
-/// The keys of each volume, blocks anywhere in each region, and blocks across some borders of regions.
+/// Chooses the items that clients use: the keys of each volume, a random run of blocks in each region, and runs across some
+/// borders between regions.
 pub(super) fn choose_items(world: &SimWorld) -> BTreeMap<Item, Numbers> {
     let mut items = Vec::new();
     for (volume, regions) in VOLUMES {
@@ -95,7 +96,8 @@ impl History {
         let Ok(region) = volume.private_region() else {
             return false;
         };
-        // A volume is closed and opened again when the only copy of a part of it returns.
+        // The volume may have been closed: the pool closes and reopens it when a disk with the only copy of some of its data
+        // returns.
         if volume.is_closed() {
             return false;
         }
@@ -232,8 +234,8 @@ impl History {
     fn ask_all(self: &Rc<Self>, item: Item, is_write: bool) {
         for server in self.site.servers() {
             let request = (server.computer, item, is_write);
-            // A frozen server gets no write. The write would hold up its reads, and the test checks that the lease alone stops
-            // those.
+            // Send no write to a frozen server. The write would block that server's reads too, and the test must show that the
+            // expired lease alone keeps it from answering reads.
             let is_frozen = !self.site.net.reaches(server.computer, server.computer);
             if !(is_frozen && is_write) && self.unanswered.borrow_mut().insert(request) {
                 let this = self.clone();
@@ -278,8 +280,8 @@ impl History {
     }
 }
 
-/// Whether the votes have moved back to one server, and the keys have not followed yet. During that move the keys need two
-/// particular computers.
+/// Whether all voters of the configuration are back on one server, while the volume's keys are still on several computers. While
+/// the keys move back too, their majority depends on two particular computers, so errors are allowed.
 async fn are_keys_gathered(server: &Server, volume: &str) -> bool {
     let places = Places::of(&server.pool).await;
     let computers = |paths: &[String]| BTreeSet::from_iter(paths.iter().map(|it| computer_of(it)));
@@ -340,7 +342,7 @@ async fn perform_on_keys(
 ) -> Result<u64, String> {
     let region = volume.private_region().map_err(|it| it.to_string())?;
     let Some(number) = number else {
-        // A reader waits for the outcome of a commit.
+        // A read fails while the outcome of a commit is unknown. Retry until it is known.
         loop {
             match region.load().await {
                 Ok(found) if found.generation > 0 && found != keys(found.generation) => {

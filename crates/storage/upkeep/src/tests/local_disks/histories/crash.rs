@@ -1,18 +1,22 @@
-//! Crash points. At a random moment of a history, all computers lose power in a copy of it. The history itself continues.
+//! Crash points. At a random moment, the whole simulation is cloned, and all computers lose power in the clone. The original
+//! history continues undisturbed.
 //!
-//! The copy is opened, usually with a partition. What it serves must not be older than what was acknowledged. Most copies end
-//! there. In the others, the daemons start, clients write a little, and the partition ends. Then all copies must become equal.
+//! The pool is opened in the clone, usually with some links cut. What it serves must not be older than what was acknowledged.
+//! Most checks end there. In the others, the daemons start, clients write a little, and the links are restored. Then all copies
+//! of each volume must become equal.
 
 use super::*;
 use volume_manager::pool::devices;
 
-/// The average number of writes that land between two crash points: in a quiet pool, and during a fault or a write of a client.
+/// The average number of disk writes between two crash points. The first value applies to a quiet pool, and the second during a
+/// fault or a client's write.
 const LANDINGS: [u64; 2] = [100, 14];
 /// On average, one in this many acknowledgements is followed by a crash point.
 const ACKNOWLEDGEMENTS: u64 = 15;
-/// On average, one in this many crash points is followed by a full restart, which takes as long as opening the pool ten times.
+/// On average, one in this many crash points is checked with a full restart of all daemons. That is rare because it takes ten
+/// times as long as only opening the pool.
 const RESTARTS: u64 = 20;
-/// Longer than two computers need to open the pool.
+/// How long the links stay cut after a restart. It is longer than two computers need to open the pool.
 const OPENING: Duration = Duration::from_secs(6);
 /// The links that are cut when the computers start again.
 const PARTITIONS: [&[(char, char)]; 7] = [
@@ -129,7 +133,8 @@ impl History {
         net.world.clock().at_most(ms(1000), reads).await == Some(true)
     }
 
-    /// Checks blocks on the disks instead of reading them, if a read would first copy their whole region.
+    /// If an item's blocks are unsettled, a read would first copy their whole region, which makes the test slow. This checks such
+    /// blocks directly on the disks instead. Returns true if it has checked at least two copies, so that no read is needed.
     fn is_on_all_copies(&self, server: &Server, item: Item) -> bool {
         let (Ok(volume), Some(blocks)) = (server.pool.volume(item.0), item.1) else {
             return false;
@@ -192,7 +197,8 @@ impl History {
         self.fail("not everything is served after a crash".to_owned())
     }
 
-    /// Reads and writes at random, so that some regions are still untouched when the missing computer returns.
+    /// Reads and writes a few random items during the partition. It leaves the others alone, so that some regions are still
+    /// untouched when the missing computer returns.
     async fn use_what_is_served(&self, seen: &mut Seen) {
         let server = self.site.server().await;
         let reads_one_in = self.pick(&[1, 4]).unwrap();

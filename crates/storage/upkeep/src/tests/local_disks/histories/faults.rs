@@ -1,4 +1,4 @@
-//! The faults that a history injects. Unlike a crash point, a fault happens in the history itself.
+//! The faults that a history injects. They affect the running simulation, whereas a crash point affects only a clone of it.
 
 use super::*;
 
@@ -13,7 +13,7 @@ impl History {
         );
         let lasts = ms(self.chance(0..[1500, 5000, 12_000][self.chance(0..3) as usize]));
         let counts = || self.counts.borrow_mut();
-        // Disks die only in a pool that is protected.
+        // Kind 5 kills a disk. That happens only while the pool can survive the loss of any one computer (`is_safe`).
         let kind = match self.is_safe.get() && self.chance(0..3) == 0 {
             true => 5,
             false => self.chance(0..14),

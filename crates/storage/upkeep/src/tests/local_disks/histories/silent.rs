@@ -1,4 +1,5 @@
-//! Checksums on two servers. The disks flip bits, and lose and misdirect writes. The crate `damage` has their oracle.
+//! Checksums on two servers whose disks damage data silently: they flip bits, and lose and misdirect writes. The crate `damage`
+//! injects these faults, and judges whether the pool handles them correctly.
 
 use std::rc::Weak;
 
@@ -11,7 +12,7 @@ use volume_manager::pool::block_checksums;
 /// A disk may stay unreachable for this long after a fault has ended.
 const AFTERMATH: Duration = Duration::from_secs(10);
 
-/// The checksums of a history.
+/// Whether the volumes of a history have checksums, and whether its disks damage data.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Checksums {
     Off,
@@ -33,8 +34,9 @@ impl Checksums {
     }
 }
 
-/// The kind of damage in a history with silent faults. Over the seeds, each kind is combined with each variant of the other
-/// faults. The first two such histories have only bit rot.
+/// The kind of damage for a seed with silent faults: flipped bits, or one of two kinds of unreadable sector. The formula combines
+/// each kind with each of the fault settings that `Audit::new` derives from the seed. The first two such seeds have only flipped
+/// bits.
 fn damage_of(seed: u64) -> Damage {
     match seed < Checksums::FIRST_SEED + 14 {
         true => Damage::Rot,
@@ -42,7 +44,7 @@ fn damage_of(seed: u64) -> Damage {
     }
 }
 
-/// A history, as the oracle of silent faults sees it.
+/// Gives the `Auditor` of the crate `damage` access to a history's servers, disks and counters.
 pub(super) struct Stage {
     seed: u64,
     site: Weak<Site>,
@@ -100,7 +102,8 @@ impl Scene for Stage {
             .any(|it| !self.net.recall(it.computer, disk, &block).is_empty())
     }
 
-    /// No silent fault is injected while another server opens the pool, because the records of this server are outdated then.
+    /// No silent fault is injected while another server is opening the pool. Faults are placed by the records of `self.server`,
+    /// which may be outdated then.
     fn allows_faults(&self) -> bool {
         self.server
             .borrow()
@@ -128,14 +131,15 @@ impl Scene for Stage {
     }
 }
 
-/// The oracle of a history, or of its copy.
+/// Injects and judges the silent faults of a history, or of the clone that is made for a crash point.
 pub(super) struct Audit {
     stage: Rc<Stage>,
     pub(super) auditor: Rc<Auditor>,
 }
 
 impl Audit {
-    /// For a copy of a history, the audit continues from `original`.
+    /// Creates the audit of a history. The clone for a crash point passes the history's audit as `original`, and inherits its
+    /// record of the injected damage.
     pub(super) fn new(
         seed: u64,
         site: &Rc<Site>,
@@ -222,7 +226,8 @@ impl Audit {
 }
 
 impl History {
-    /// Flips bits on the disks, and empties the cache of checksums as if it were tiny.
+    /// Starts a task that now and then flips bits on the disks. It also empties a volume's cache of checksums, so that they must
+    /// be read from the disks again.
     pub(super) fn rot_now_and_then(self: &Rc<Self>) {
         self.repeat(3000, |this| {
             this.audit.auditor.rot();
@@ -237,7 +242,7 @@ impl History {
         });
     }
 
-    /// Turns the checksums of a volume on soon, and off seldom.
+    /// Picks a random volume. Turns its checksums on if they are off, and off with a chance of 1 in 400 if they are on.
     pub(super) async fn switch_checksums(&self, pool: &LentPool) -> Result<(), PoolError> {
         let (name, _) = self.pick(&VOLUMES).unwrap();
         let is_on = pool.volume(name)?.record().checksums.is_some();

@@ -47,9 +47,9 @@ impl Net {
 
 #[derive(Default)]
 struct Session {
-    /// The run number of the lender's daemon at its last answer.
+    /// The run number of the lender's daemon when it last answered. A different number means that the daemon has restarted.
     opening: u64,
-    /// The ballot and the token of the last take.
+    /// The ballot with which this connection last took the disk to become its only writer, and the token that it got.
     taken: Option<(Ballot, u64)>,
     end: Option<&'static str>,
 }
@@ -57,10 +57,10 @@ struct Session {
 #[derive(Clone)]
 enum Request {
     Read(u64, usize),
-    /// The last field says whether the data has checksums.
+    /// The offset in bytes, the data, the wanted durability, and whether the data has checksums.
     Write(u64, Bytes, Written, bool),
-    /// The lender notes the announcement. The second field may have a receipt, through which the lender answers at once, and a
-    /// write that it performs afterwards.
+    /// Tells the lender of a write that the active server is about to make. The second field is set if the data travels with the
+    /// announcement. The lender then confirms the announcement at once through the `Receipt`, and performs the write afterwards.
     Announced(Announcement, Option<(Receipt, Box<Request>)>),
     Zero(u64, u64),
     Flush,
@@ -144,7 +144,8 @@ impl Link {
         }
     }
 
-    /// Sometimes lets a write land later, although its server has given it up.
+    /// Called when a request has failed with a disconnection. Half of such writes still reach the lender after a random delay,
+    /// like a packet that was stuck in the network.
     fn linger(self: &Arc<Self>, request: Request) {
         let is_write = matches!(
             request,
