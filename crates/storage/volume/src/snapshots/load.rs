@@ -251,8 +251,12 @@ impl<D: BlockDevice> Store<D> {
         piece: u32,
         entry: Entry,
     ) -> Result<bool, StoreError> {
-        let content = self.old_content(owner, entry.chunk).await?;
-        if verify_content(&content.data, entry.crc).is_none() {
+        let is_unchanged = async || {
+            let content = self.old_content(owner, entry.chunk).await?;
+            Ok::<_, StoreError>(verify_content(&content.data, entry.crc).is_some())
+        };
+        // A second time, because a fault in transit must not keep an entry whose slot was never written.
+        if !is_unchanged().await? && !is_unchanged().await? {
             return Ok(false);
         }
         let site = self.table.lock().pieces[piece as usize].site;
