@@ -80,6 +80,8 @@ pub struct Ledger {
     pub(crate) written: BTreeSet<Address>,
     /// The unreadable blocks that were given up in the window, although a stale copy may have had them.
     pub(crate) given_up: BTreeSet<Address>,
+    /// The blocks that no current copy could read while they were in the window. They got no checksum.
+    pub(crate) without_checksum: BTreeSet<Address>,
     pub(crate) has_refused: bool,
     /// Whether a write was refused because too many checksums were not stored, in this life or an earlier one.
     pub was_ever_crowded: bool,

@@ -187,21 +187,36 @@ impl Auditor {
         self.scene.may_be_unreadable(disk) || self.is_busy(disk)
     }
 
-    /// Counts it as a refusal if no current copy can read a block. A volume without checksums gives no verdict for that.
-    fn note_unreadable_blocks(&self) {
-        let is_refused = self.scene.volumes().iter().any(|volume| {
-            let (record, ledger) = (volume.record(), self.ledger.borrow());
-            let mut blocks = ledger
-                .wounds
-                .range((record.uuid, 0)..(record.uuid, u64::MAX));
-            blocks.any(|((_, at), wounds)| {
+    /// The time in which disks can report each sector twice that was ever made unreadable.
+    pub fn time_for_bad_sectors(&self) -> Duration {
+        let ledger = self.ledger.borrow();
+        let wounds = ledger.wounds.values().flatten();
+        let count = wounds.filter(|it| it.cause == Cause::Unreadable).count() as u32;
+        match self.faults.map(|it| it.damage) {
+            Some(Damage::Unreadable(delay)) => 2 * count * delay,
+            _ => Duration::ZERO,
+        }
+    }
+
+    /// Whether a volume without checksums has a block that no current copy can read. Its resync stalls there.
+    pub fn stalls_at_bad_sector(&self, volume: &dyn Served) -> bool {
+        let (record, ledger) = (volume.record(), self.ledger.borrow());
+        let mut blocks = ledger
+            .wounds
+            .range((record.uuid, 0)..(record.uuid, u64::MAX));
+        (!record.has_checksum_areas() || record.is_computing_checksums())
+            && blocks.any(|((_, at), wounds)| {
                 wounds.iter().any(|it| it.cause == Cause::Unreadable)
-                    && (!record.has_checksum_areas() || record.is_computing_checksums())
                     && self
-                        .current_copies(&**volume, &record, *at)
+                        .current_copies(volume, &record, *at)
                         .all(|it| self.is_unreadable(it))
             })
-        });
+    }
+
+    /// Counts it as a refusal if no current copy can read a block. A volume without checksums gives no verdict for that.
+    fn note_unreadable_blocks(&self) {
+        let volumes = self.scene.volumes();
+        let is_refused = volumes.iter().any(|it| self.stalls_at_bad_sector(&**it));
         if is_refused {
             self.last_refusal.set(Some(self.world.time()));
             self.ledger.borrow_mut().has_refused = true;
@@ -344,7 +359,7 @@ impl Auditor {
         }
         let ledger = self.ledger.borrow();
         let wounds = ledger.at(address);
-        if wounds.is_empty() {
+        if wounds.is_empty() && !self.is_unreadable(spot) {
             return;
         }
         let held = self.held(spot);

@@ -55,7 +55,12 @@ impl Auditor {
             }
         };
         for at in range.clone().step_by(BLOCK as usize) {
-            if self.ledger.borrow().at((seen.record.uuid, at)).is_empty() {
+            // A bad sector stays on its disk when the volume that it has hit gives the space up.
+            let has_bad_sector = (seen.record.plexes.iter())
+                .filter(|it| plexes.contains(&it.uuid))
+                .filter_map(|it| self.data_spot(it, at))
+                .any(|it| self.is_unreadable(it) || self.was_damaged_within(it, LONGEST_REPAIR));
+            if self.ledger.borrow().at((seen.record.uuid, at)).is_empty() && !has_bad_sector {
                 self.scene.violation(&format!(
                     "the good block at {at} of {name} is called damaged: {verdict:?}"
                 ));
@@ -95,8 +100,11 @@ impl Auditor {
         let is_unproven = volumes.any(|it| {
             it.record().uuid == seen.record.uuid && self.is_in_window(&*it, seen.record, at)
         });
+        let address = (seen.record.uuid, at);
+        if is_unproven {
+            self.ledger.borrow_mut().without_checksum.insert(address);
+        }
         if is_unproven && !stale.is_empty() {
-            let address = (seen.record.uuid, at);
             self.ledger.borrow_mut().given_up.insert(address);
         }
         let (good, mut ledger) = (self.held(unreadable), self.ledger.borrow_mut());

@@ -7,6 +7,7 @@
 //! - Its volume, store or slab has no checksums, or is computing them. A block whose copies differed then stays in the window
 //!   until the volume has all checksums.
 //! - Its range was reported as unprotected, and the volume does not have all checksums again.
+//! - No current copy could read it in one of those cases, and a copy still has that bad sector.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -87,8 +88,12 @@ impl Auditor {
             .iter()
             .any(|wound| wound.is_exposed)
             && !volume.has_all_checksums();
+        let mut spots = record.plexes.iter().filter_map(|it| self.data_spot(it, at));
+        let was_never_read = ledger.without_checksum.contains(&(record.uuid, at))
+            && spots.any(|it| self.is_unreadable(it));
         is_reported
             || is_left_out
+            || was_never_read
             || self.window_has(&Window::of(volume, record), volume, record, at)
     }
 

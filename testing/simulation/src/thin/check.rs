@@ -1,6 +1,7 @@
 //! Compares a whole pool with the model.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use block::simulation::{SimDevice, SimWorld};
 use bytes::Bytes;
@@ -151,14 +152,14 @@ pub async fn data(life: &Life) {
         };
         let sectors = guest.all_sectors();
         let checked = async {
-            let is_damage = |error: &VolumeError| matches!(error, VolumeError::Damaged { .. });
-            let data = read_around_damage(
-                life,
-                sectors.end,
-                async |part| guest.data_of(&part).await,
-                is_damage,
-            )
-            .await;
+            let is_damage = |error: &VolumeError| {
+                matches!(error, VolumeError::Damaged { .. }) && life.auditor.has_just_refused()
+            };
+            let read = async |part| {
+                let read = async || guest.data_of(&part).await;
+                past_busy_disks(life, read, |error| life.is_not_ready(error)).await
+            };
+            let data = read_around_damage(life, sectors.end, read, is_damage).await;
             if data.is_err() && life.may_lose_origin(&volume) {
                 life.give_up(number);
                 return Ok(());
@@ -185,14 +186,36 @@ pub async fn data(life: &Life) {
     }
 }
 
+/// Repeats a read that gets NOT READY while a disk is busy with a bad sector, as a guest does. It must get an answer in the end.
+///
+/// A read of a damaged block also gets NOT READY if another copy becomes current during it. That happens only once.
+async fn past_busy_disks<T, E>(
+    life: &Life,
+    read: impl AsyncFn() -> Result<T, E>,
+    is_not_ready: impl Fn(&E) -> bool,
+) -> Result<T, E> {
+    let mut may_meet_new_copy = life.plan.faults.is_some();
+    loop {
+        match read().await {
+            Err(error)
+                if is_not_ready(&error)
+                    && (life.auditor.has_busy_disk() || std::mem::take(&mut may_meet_new_copy)) =>
+            {
+                life.count("read repeated");
+                life.world.clock().sleep(Duration::from_secs(1)).await;
+            }
+            result => return result,
+        }
+    }
+}
+
 /// Reads the first `sectors` used sectors. Blocks that the pool refuses are filled with [`REFUSED`].
 async fn read_around_damage<E>(
     life: &Life,
     sectors: u64,
     read: impl AsyncFn(Range<u64>) -> Result<Bytes, E>,
-    is_damage: impl Fn(&E) -> bool,
+    is_refusal: impl Fn(&E) -> bool,
 ) -> Result<Bytes, E> {
-    let is_refusal = |error: &E| is_damage(error) && life.auditor.has_just_refused();
     let (mut all, mut parts) = (Vec::new(), vec![(0, sectors)]);
     while let Some((start, end)) = parts.pop() {
         match read(start..end).await {
@@ -251,15 +274,24 @@ pub async fn snapshot(life: &Life, number: u32, name: &str) {
     let Ok((volume, record)) = snapshots::get(&life.pool, &name_of(number), name) else {
         violation(&format!("the snapshot v{number}@{name} is gone"));
     };
+    let is_not_ready = |error: &SnapshotReadError| match error {
+        SnapshotReadError::Volume(error) => life.is_not_ready(error),
+        other => matches!(other, SnapshotReadError::Unavailable(_)),
+    };
     let read = async |part: Range<u64>| {
         let length_bytes = ((part.end - part.start) * SECTOR) as usize;
-        volume
-            .read_snapshot(record.uuid, life.bytes_at(part.start), length_bytes)
-            .await
-            .map(Bytes::from)
+        let read = async || {
+            let reading =
+                volume.read_snapshot(record.uuid, life.bytes_at(part.start), length_bytes);
+            reading.await.map(Bytes::from)
+        };
+        past_busy_disks(life, read, is_not_ready).await
     };
-    let is_damage =
-        |error: &SnapshotReadError| matches!(error, SnapshotReadError::FailsChecksum { .. });
+    // The entry of a saved chunk remembers its lost blocks, so they are refused without a new verdict about them.
+    let is_damage = |error: &SnapshotReadError| {
+        matches!(error, SnapshotReadError::FailsChecksum { .. })
+            && (life.auditor.has_just_refused() || life.auditor.ledger().has_refused())
+    };
     let data = read_around_damage(
         life,
         (record.size_bytes - life.bytes_at(0)) / SECTOR,
@@ -318,6 +350,15 @@ async fn holes_and_changes(
         let sector = |at: u64| (at / SECTOR).saturating_sub(life.plan.first_sector) as usize;
         sector(bytes.start)..sector(bytes.end)
     };
+    // A bad sector can lie in a hole. Its read is refused, so only the shadow knows its content.
+    let may_be_zero = |sector: usize| match (found[sector], life.shadow(number)) {
+        (REFUSED, Some(shadow)) => {
+            let sector = sector as u64;
+            let allowed = shadow.begin_read(&(sector..sector + 1), life.now());
+            shadow.may_read(sector, &allowed[0], 0)
+        }
+        (value, _) => value == 0,
+    };
     let (mut at, end) = (life.bytes_at(0), volume.size_bytes());
     while at < end {
         let run = volume
@@ -325,7 +366,7 @@ async fn holes_and_changes(
             .await
             .map_err(|error| error.to_string())?;
         let bytes = at..at + run.length_bytes;
-        if !run.allocated && found[used(&bytes)].iter().any(|value| *value != 0) {
+        if !run.allocated && !used(&bytes).all(may_be_zero) {
             return Err(format!(
                 "the bytes {bytes:?} have data, but are reported as a hole"
             ));

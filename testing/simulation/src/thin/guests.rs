@@ -195,7 +195,7 @@ impl Guest<'_> {
         let is_damaged = (awaits_copy || matches!(error, VolumeError::Damaged { .. }))
             && self.life.auditor.has_just_refused();
         let may_fail = is_damaged
-            || error.is_outage() && self.life.may_lack_an_answer()
+            || self.life.is_not_ready(error) && self.life.may_lack_an_answer()
             || self.life.may_fail_writes()
             || self.life.may_lose_origin(self.volume);
         if is_open(self.life, self.number) && !may_fail {
@@ -350,10 +350,12 @@ impl Guest<'_> {
             }
             is_fenced.set(true);
             self.volume.wake_layers();
+            // A fence must wait for a write that is queued on a disk behind a bad sector.
+            let has_trouble = || life.has_trouble() || life.auditor.has_busy_disk();
             loop {
-                let had_trouble = life.has_trouble();
+                let had_trouble = has_trouble();
                 life.world.clock().sleep(FENCE_LIMIT).await;
-                if !had_trouble && !life.has_trouble() {
+                if !had_trouble && !has_trouble() {
                     violation(&format!(
                         "a fence of v{} waits for the {change:?} {id}",
                         self.number

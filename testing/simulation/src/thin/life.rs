@@ -12,7 +12,7 @@ use block::simulation::{SimDevice, SimWorld};
 use damage::{Auditor, Ledger};
 use volume_manager::config::SnapshotState;
 use volume_manager::pool::{devices, thin};
-use volume_manager::{DeviceSource, Pool, Volume};
+use volume_manager::{DeviceSource, Pool, Volume, VolumeError};
 
 use super::plan::{Hardship, Plan};
 use super::shadow::{REFUSED, Shadow, value_of, values_of};
@@ -214,6 +214,12 @@ impl Life {
     pub fn may_lack_an_answer(&self) -> bool {
         self.plan.faults.is_some() && self.model.borrow().failed_disk.is_some()
             || self.auditor.has_busy_disk()
+    }
+
+    /// Whether an error is an outage, or the end of a wait for something that a busy disk holds up, such as a slab's table.
+    pub fn is_not_ready(&self, error: &VolumeError) -> bool {
+        error.is_outage()
+            || matches!(error, VolumeError::NotServed { .. }) && self.auditor.has_busy_disk()
     }
 
     /// Whether a snapshot store may have damage that only its own checksums notice. It then gives a snapshot up.

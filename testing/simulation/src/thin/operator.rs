@@ -171,6 +171,7 @@ impl<'a> Operator<'a> {
         let has_failed = error.kind() == PoolErrorKind::Failed
             && !had_trouble
             && !self.life.has_trouble()
+            && !self.life.auditor.has_busy_disk()
             && !self.life.auditor.has_just_refused();
         let lacks_space = matches!(error, PoolError::NoSpace { .. }) && kind.starts_with("delete");
         if has_failed || lacks_space {

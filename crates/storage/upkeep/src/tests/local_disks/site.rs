@@ -232,7 +232,17 @@ impl Site {
 
     /// Waits for a server that has its lease, and for whose pool `is` returns true.
     pub(super) async fn until(&self, what: &str, is: impl AsyncFn(&LentPool) -> bool) -> Server {
-        for _ in 0..600 {
+        self.until_within(Duration::from_secs(60), what, is).await
+    }
+
+    /// [`Site::until`] with another limit.
+    pub(super) async fn until_within(
+        &self,
+        limit: Duration,
+        what: &str,
+        is: impl AsyncFn(&LentPool) -> bool,
+    ) -> Server {
+        for _ in 0..limit.as_millis() / 100 {
             for server in self.servers() {
                 if server.answer(is(&server.pool)).await == Some(true) {
                     return server;
@@ -246,11 +256,11 @@ impl Site {
             let volumes = server.pool.volumes();
             state.extend(volumes.iter().filter_map(|it| it.fault()));
         }
-        panic!("{what}: not within a minute\n{}{state}", self.story());
+        panic!("{what}: not within {limit:?}\n{}{state}", self.story());
     }
 
     pub(super) async fn server(&self) -> Server {
-        self.until("a head serves", async |_| true).await
+        self.until("a server is active", async |_| true).await
     }
 
     /// Runs the daemon of a computer from now on, and restarts it whenever it has ended. The witness only lends its disk, which

@@ -182,7 +182,10 @@ impl History {
         // The active server may still change, if the other server was about to take over.
         for _ in 0..3 {
             let what = format!("seed {}: all is served after a crash", self.seed);
-            let server = site.until(&what, async |it| self.is_back(it).await).await;
+            let limit = Duration::from_secs(60) + self.audit.auditor.time_for_bad_sectors();
+            let server = site
+                .until_within(limit, &what, async |it| self.is_back(it).await)
+                .await;
             let mut missing = None;
             for item in self.items_of(&server) {
                 if !self.read(&server, item, &mut seen).await {
@@ -237,7 +240,8 @@ impl History {
         true
     }
 
-    /// Whether every volume is open, and each of its copies is current unless a disk of it is dead or has failed.
+    /// Whether every volume is open, and each of its copies is current unless a disk of it is dead or has failed, or a bad sector
+    /// stalls its resync.
     async fn is_back(&self, pool: &LentPool) -> bool {
         let net = &self.site.net;
         let devices = devices::list_without_volumes(pool).await;
@@ -255,7 +259,8 @@ impl History {
                 };
                 volume.fault().is_none()
                     && !volume.is_closed()
-                    && volume.record().plexes.iter().all(is_done)
+                    && (volume.record().plexes.iter().all(is_done)
+                        || self.audit.auditor.stalls_at_bad_sector(&**volume))
             })
     }
 }
