@@ -64,7 +64,7 @@ struct Started {
     identity: Arc<Identity>,
     lender: Arc<Lender>,
     addresses: Vec<SocketAddr>,
-    /// Serves a connection that this witness has opened for a server.
+    /// Only a witness uses this. It answers the requests of a server on a [connection that the witness opened](crate::callbacks).
     admit_callback: listener::Admit,
 }
 

@@ -1,4 +1,4 @@
-//! What all NVMe connections share: the controllers, the accounts, and the queues that hosts have given up.
+//! What all NVMe connections share: the controllers, the accounts, and the closed queues whose commands still run.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};

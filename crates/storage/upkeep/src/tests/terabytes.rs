@@ -342,7 +342,7 @@ fn no_load_leaves_more_than_8_gib_to_settle() {
 fn large_and_small_volumes_share_the_limit() {
     let sizes = [1024, 1024, 32, 32, 1].map(|it| it * GIB);
     let found = dirty_under_load(Some(128 * MIB), &sizes, 100);
-    // Each volume may exceed the limit a little, because a volume without a dirty extent never waits for another volume.
+    // The volumes share the limit. Each may add a little to it, because a volume may always make its first extent dirty.
     let most_bytes = (128 + 4 * sizes.len() as u64) * MIB;
     assert!(
         found.iter().all(|it| (1..=most_bytes).contains(it)),
