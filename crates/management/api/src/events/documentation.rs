@@ -101,7 +101,11 @@ fn definitions(file: &str) -> BTreeMap<String, Definition> {
             comment: comment(&event.attrs),
             fields: fields.collect(),
         };
-        (kebab(&event.ident.to_string()), definition)
+        let name = serde_option(&event.attrs, "rename");
+        (
+            name.unwrap_or_else(|| kebab(&event.ident.to_string())),
+            definition,
+        )
     })
     .collect()
 }
