@@ -50,21 +50,21 @@ pub struct Server {
 /// Whether a server would take over, and how it is fenced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Failover {
-    /// See [`ServerStatus::automatic`].
+    /// See `automatic` in the schema `Head`.
     pub automatic: bool,
-    /// See [`ServerStatus::problems`].
+    /// See `problems` in the schema `Head`.
     pub problems: Vec<String>,
-    /// See [`ServerStatus::seen_ms`].
+    /// See `seen_ms` in the schema `Head`.
     pub seen_ms: Option<u64>,
-    /// See [`ServerStatus::methods`].
+    /// See `methods` in the schema `Head`.
     pub methods: Vec<String>,
-    /// See [`ServerStatus::tried_ms`].
+    /// See `tried_ms` in the schema `Head`.
     pub tried_ms: Option<u64>,
-    /// See [`ServerStatus::addresses`].
+    /// See `addresses` in the schema `Head`.
     pub addresses: Vec<IpAddr>,
-    /// See [`ServerStatus::features`].
+    /// See `features` in the schema `Head`.
     pub features: Vec<String>,
-    /// See [`ServerStatus::guests_at_risk`].
+    /// See `guests_at_risk` in the schema `Head`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub guests_at_risk: Option<String>,
 }
@@ -72,21 +72,21 @@ pub struct Failover {
 /// What a server or a witness contributes to a pool of local disks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct LocalDisks {
-    /// See [`Computer::reason`].
+    /// See `reason` in the schema `Machine`.
     pub reason: Option<String>,
-    /// See [`Computer::votes`].
+    /// See `votes` in the schema `Machine`.
     pub votes: bool,
-    /// See [`Computer::devices`].
+    /// See `devices` in the schema `Machine`.
     pub devices: Vec<String>,
-    /// See [`Computer::links`].
+    /// See `links` in the schema `Machine`.
     pub links: Vec<Link>,
-    /// See [`Computer::encrypted`].
+    /// See `encrypted` in the schema `Machine`.
     pub encrypted: bool,
-    /// See [`Computer::survives_loss`].
+    /// See `survives_loss` in the schema `Machine`.
     pub survives_loss: bool,
-    /// See [`Computer::at_risk`].
+    /// See `at_risk` in the schema `Machine`.
     pub at_risk: Option<String>,
-    /// See [`Computer::resync_source`].
+    /// See `resync_source` in the schema `Machine`.
     pub resync_source: bool,
 }
 
