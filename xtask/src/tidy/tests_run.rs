@@ -16,8 +16,11 @@ const WITHOUT_TESTS: [&str; 3] = [
     "test_features",
 ];
 
-/// Marks slow histories of a simulation that has other histories in `cargo test`.
-const FURTHER_HISTORIES: &str = "#[ignore = \"further histories: the gate runs them\"]";
+/// Mark the slowest histories of a simulation, and the tests with real daemons that repeat a fault or a request most often.
+const FOR_THE_GATE: [&str; 2] = [
+    "#[ignore = \"further histories: the gate runs them\"]",
+    "#[ignore = \"further rounds: the gate runs them\"]",
+];
 
 /// A function with `#[test]`.
 struct Test<'a> {
@@ -33,7 +36,7 @@ impl Test<'_> {
             file.contains("long_run") || self.headers.iter().any(|line| line.contains("long_run"));
         !is_long
             && self.ignore.is_some_and(|line| {
-                !line.starts_with("#[ignore = \"needs ") && line != FURTHER_HISTORIES
+                !line.starts_with("#[ignore = \"needs ") && !FOR_THE_GATE.contains(&line)
             })
     }
 }
@@ -151,7 +154,7 @@ fn an_ignored_test_says_what_it_needs_or_is_long() {
         for test in tests_in(&text) {
             if test.is_ignored_without_cause(&name) {
                 faults.push(format!(
-                    "{name}: give a reason that begins with \"needs\", use {FURTHER_HISTORIES}, or put long_run in the name: {}",
+                    "{name}: give a reason that begins with \"needs\", use one of {FOR_THE_GATE:?}, or put long_run in the name: {}",
                     test.headers[0]
                 ));
             }

@@ -328,6 +328,7 @@ fn assert_same(before: &[String], after: &[String]) {
 }
 
 #[test]
+#[ignore = "further rounds: the gate runs them"]
 fn a_tenant_sees_and_changes_nothing_of_another() {
     let daemon = start();
     let (mut acme, told) = Tenant::new(&daemon, "acme");

@@ -17,6 +17,7 @@ fn received(daemon: &Daemon, group: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "further rounds: the gate runs them"]
 fn a_transfer_continues_after_a_kill_at_either_site_and_half_of_it_is_never_served() {
     let (mut a, mut b) = (daemon("2G", "128M"), empty_site("2G"));
     pair(&a, &b);
@@ -117,6 +118,7 @@ fn a_full_receiver_pauses_the_transfer_and_keeps_its_last_point() {
 }
 
 #[test]
+#[ignore = "further rounds: the gate runs them"]
 fn a_site_of_two_servers_fails_over_while_it_sends_and_while_it_receives() {
     let (_storage, disks) = storage();
     let ([mut one, mut two], other) = (servers(&disks, [31, 32]), empty_site("1G"));
