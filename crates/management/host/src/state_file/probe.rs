@@ -54,7 +54,7 @@ impl std::fmt::Display for Fault {
 }
 
 impl Condition {
-    /// `error` is that of the latest [`write`].
+    /// `error` is that of the latest [`write()`].
     pub(super) fn of(shortage: Option<&Shortage>, error: Option<&io::Error>) -> Self {
         use ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
         match (shortage, error) {

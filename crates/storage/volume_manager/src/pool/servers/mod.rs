@@ -1,4 +1,4 @@
-//! The servers of a pool. [`life`] is the heartbeat and the lease, and [`servers`] shares the pool with standbys. In a pool of
+//! The servers of a pool. [`life`] is the heartbeat and the lease, and [`takeover`] shares the pool with standbys. In a pool of
 //! local disks, [`computers`] decides which servers hold copies and keys, and which devices vote.
 
 mod computers;
