@@ -74,7 +74,10 @@ const VIEWS = [
 ];
 
 const app = /** @type {HTMLElement} */ (document.getElementById("app"));
-const brand = () => h("div", { class: "brand" }, h("img", { src: "page/icon.svg", alt: "", width: 24, height: 24 }), "ringfence");
+// The logo is not an image file, because each redraw could request that file again, also while the server is down.
+const brand = () => h("div", { class: "brand" },
+  svg("svg", { viewBox: "0 0 32 32", "aria-hidden": "true" }, svg("circle", { cx: 16, cy: 16, r: 12 }), svg("circle", { cx: 16, cy: 16, r: 2 })),
+  "ringfence");
 
 /** The view that was drawn last. */
 let shown = "";
