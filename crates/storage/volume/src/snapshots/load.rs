@@ -19,7 +19,7 @@ use super::store::placement::run_length;
 use super::store::{Piece, Store, StoreError, Table};
 use crate::Volume;
 use crate::chunks::ChunkSet;
-use crate::damage::Salvaged;
+use crate::damage::{MarksDamage, Salvaged};
 use crate::layer::Layer;
 
 /// The sizes that a chunk can have. A piece of the table is one chunk.
@@ -75,10 +75,14 @@ impl<D: BlockDevice> Store<D> {
         store.take_used_slots(points).await?;
         let mut lost = BTreeSet::new();
         for (piece, entry, has_damaged_block) in store.without_content(last_batch).await? {
-            let is_erased = erasable.contains(&(entry.chunk, entry.generation))
-                && store.erase_entry(owner, piece, entry).await?;
-            // A block that fails its own checksum costs only itself.
-            if !is_erased && !has_damaged_block {
+            let may_be_torn = erasable.contains(&(entry.chunk, entry.generation));
+            if may_be_torn && store.erase_entry(owner, piece, entry).await? {
+                continue;
+            }
+            // A block that fails its own checksum costs only itself, or at most its chunk.
+            if has_damaged_block && may_be_torn {
+                store.give_up_if_unproven(owner, entry).await?;
+            } else if !has_damaged_block {
                 let table = store.table.lock();
                 let reads_it = |generation: &u32| {
                     table
@@ -272,6 +276,30 @@ impl<D: BlockDevice> Store<D> {
         table.pieces[piece as usize].used -= 1;
         table.free.add(entry.slot..entry.slot + 1);
         Ok(true)
+    }
+
+    /// Marks a whole slot as damaged if a crash may have torn its save. One damaged block keeps the others from being verified.
+    ///
+    /// The volume's chunk differs from the entry. If a write has changed it, the save was complete. Only the volume's checksums
+    /// can tell such a write from damage. A store without checksums refuses the whole slot anyway.
+    async fn give_up_if_unproven(
+        &self,
+        owner: &Snapshots<impl Layer, D>,
+        entry: Entry,
+    ) -> Result<(), StoreError> {
+        let (record, mirror) = (owner.context.record(), self.volume.mirror());
+        let was_written = record.has_checksum_areas()
+            && !record.is_computing_checksums()
+            && self
+                .old_content(owner, entry.chunk)
+                .await?
+                .damaged
+                .is_empty();
+        if !was_written && mirror.has_active_checksums() {
+            let slot = self.offset_of(entry.slot)..self.offset_of(entry.slot + 1);
+            boxed(mirror.mark_damaged(slot)).await?;
+        }
+        Ok(())
     }
 
     async fn read_slots(&self, slots: Range<u32>) -> Result<BytesMut, VolumeError> {

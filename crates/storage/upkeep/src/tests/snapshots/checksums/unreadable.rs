@@ -224,6 +224,28 @@ fn a_bad_sector_in_the_store_costs_the_snapshot_that_block_or_its_chunk() {
 }
 
 #[test]
+fn a_bad_sector_in_the_store_does_not_hide_a_torn_save() {
+    summed(1, 1, &["d0"], async |case| {
+        case.take("s").await;
+        case.v.write(0, numbered(1, PAGE)).await.unwrap();
+        // A torn save leaves other data in the slot, and settling gives that data checksums.
+        let (store, slot) = (case.store(), 2 * CHUNK);
+        store.write(slot, numbered(9, PAGE)).await.unwrap();
+        case.until_idle().await;
+        let (disk, at) = case.place(&store, Area::Public { plex: 0 }, slot + PAGE);
+        case.world.damage(disk, at, Damage::PROMPT);
+        // The volume's chunk is damaged too, so it cannot replace the save.
+        case.break_sector(0, 2 * PAGE, Damage::PROMPT);
+        case.after_restart(async |case| {
+            let chunk = Vec::from_iter((0..CHUNK).step_by(PAGE as usize));
+            assert_eq!(damaged_in(&case.v, "s").await, chunk);
+            assert_eq!(case.states(), [SnapshotState::Good]);
+        })
+        .await;
+    });
+}
+
+#[test]
 fn a_stale_copy_supplies_a_block_that_passes_its_checksum() {
     each_case(&["d0", "d1"], &[true], async |case, damage| {
         case.reserve("s").await.unwrap();
