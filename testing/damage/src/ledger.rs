@@ -83,6 +83,8 @@ pub struct Ledger {
     /// The blocks that no current copy could read while they were in the window. They got no checksum.
     pub(crate) without_checksum: BTreeSet<Address>,
     pub(crate) has_refused: bool,
+    /// Whether a whole slot of a snapshot store was marked as damaged.
+    pub has_marked_slot: bool,
     /// Whether a write was refused because too many checksums were not stored, in this life or an earlier one.
     pub was_ever_crowded: bool,
     /// It is emptied whenever a wound is exposed.
@@ -117,6 +119,12 @@ impl Ledger {
     /// Whether a snapshot store has exposed damage. Its chunks have checksums of their own, so that may cost a snapshot.
     pub fn has_exposed_snapshot_store(&self) -> bool {
         self.exposed().any(|wound| wound.is_in_snapshot_store)
+    }
+
+    /// Whether a chunk was ever saved for a snapshot without one of its blocks.
+    pub fn has_saved_mark(&self) -> bool {
+        let mut wounds = self.wounds.values().flatten();
+        wounds.any(|it| it.cause == Cause::Mark && it.is_in_snapshot_store)
     }
 
     /// Whether a volume has exposed damage.

@@ -10,9 +10,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use block::BlockDevice;
 use block::simulation::{Access, Damage, Request, Silent, SimWorld, tamper};
 use pool_config::{Plex, VolumeRecord};
 use uuid::Uuid;
+use volume::Volume;
 use volume::checksums::probes::{Watcher, watch};
 
 use crate::ledger::{Cause, Ledger, Wound, is_mark};
@@ -37,11 +39,14 @@ pub struct Auditor {
     /// The window of each volume, when its wounds were last exposed.
     windows: RefCell<BTreeMap<Uuid, window::Window>>,
     last_refusal: Cell<Option<Duration>>,
+    last_new_copy: Cell<Option<Duration>>,
     was_crowded: Cell<bool>,
     /// How many sectors it has made unreadable. `None` during a pause.
     unreadable_sectors: Cell<Option<u32>>,
     /// When each disk ends its last read of a sector that fails late.
     busy_until: RefCell<BTreeMap<usize, Duration>>,
+    /// How long all disks together have spent on such reads.
+    busy_time: Cell<Duration>,
 }
 
 /// Gives the verdicts back to the previous watcher when it is dropped, because the runs of crash points are nested.
@@ -125,9 +130,11 @@ impl Auditor {
             was_damaged: RefCell::default(),
             windows: RefCell::default(),
             last_refusal: Cell::new(None),
+            last_new_copy: Cell::new(None),
             was_crowded: Cell::new(false),
             unreadable_sectors: Cell::new(Some(0)),
             busy_until: RefCell::default(),
+            busy_time: Cell::default(),
         })
     }
 
@@ -157,6 +164,12 @@ impl Auditor {
             .is_some_and(|at| self.world.time() - at < Duration::from_secs(60))
     }
 
+    /// Whether a copy has become readable during a read of a damaged block, within the last second.
+    pub fn has_just_met_new_copy(&self) -> bool {
+        let last = self.last_new_copy.get();
+        last.is_some_and(|at| self.world.time() - at < Duration::from_secs(1))
+    }
+
     /// Makes no sector unreadable for now. Returns the time in which disks can report each earlier one twice.
     pub fn pause_unreadable_sectors(&self) -> Duration {
         match (
@@ -178,6 +191,13 @@ impl Auditor {
         (0..self.world.disks()).any(|disk| self.is_busy(disk))
     }
 
+    /// The same for the disk of one device.
+    pub fn is_busy_device(&self, device: Uuid) -> bool {
+        self.scene
+            .disk_of(device)
+            .is_some_and(|it| self.is_busy(it))
+    }
+
     fn is_busy(&self, disk: usize) -> bool {
         let until = self.busy_until.borrow().get(&disk).copied();
         until.is_some_and(|until| self.world.time() < until + AFTERMATH)
@@ -187,30 +207,36 @@ impl Auditor {
         self.scene.may_be_unreadable(disk) || self.is_busy(disk)
     }
 
-    /// The time in which disks can report each sector twice that was ever made unreadable.
-    pub fn time_for_bad_sectors(&self) -> Duration {
-        let ledger = self.ledger.borrow();
-        let wounds = ledger.wounds.values().flatten();
-        let count = wounds.filter(|it| it.cause == Cause::Unreadable).count() as u32;
-        match self.faults.map(|it| it.damage) {
-            Some(Damage::Unreadable(delay)) => 2 * count * delay,
-            _ => Duration::ZERO,
-        }
+    /// How long all disks together have been busy with bad sectors.
+    pub fn busy_time(&self) -> Duration {
+        self.busy_time.get()
     }
 
-    /// Whether a volume without checksums has a block that no current copy can read. Its resync stalls there.
-    pub fn stalls_at_bad_sector(&self, volume: &dyn Served) -> bool {
+    /// Whether settling has done all that it can. A block without a checksum stays unsettled while no current copy can read it.
+    pub fn is_settled<D: BlockDevice>(&self, volume: &Volume<D>) -> bool {
+        let mirror = volume.mirror();
+        mirror.unsettled_bytes() == 0 || !mirror.is_settling() && self.has_unreadable_block(volume)
+    }
+
+    /// Whether a volume has a block that no current copy can read.
+    fn has_unreadable_block(&self, volume: &dyn Served) -> bool {
         let (record, ledger) = (volume.record(), self.ledger.borrow());
         let mut blocks = ledger
             .wounds
             .range((record.uuid, 0)..(record.uuid, u64::MAX));
+        blocks.any(|((_, at), wounds)| {
+            wounds.iter().any(|it| it.cause == Cause::Unreadable)
+                && self
+                    .current_copies(volume, &record, *at)
+                    .all(|it| self.is_unreadable(it))
+        })
+    }
+
+    /// Whether a volume without checksums has such a block. Its resync stalls there.
+    pub fn stalls_at_bad_sector(&self, volume: &dyn Served) -> bool {
+        let record = volume.record();
         (!record.has_checksum_areas() || record.is_computing_checksums())
-            && blocks.any(|((_, at), wounds)| {
-                wounds.iter().any(|it| it.cause == Cause::Unreadable)
-                    && self
-                        .current_copies(volume, &record, *at)
-                        .all(|it| self.is_unreadable(it))
-            })
+            && self.has_unreadable_block(volume)
     }
 
     /// Counts it as a refusal if no current copy can read a block. A volume without checksums gives no verdict for that.
@@ -315,11 +341,13 @@ impl Auditor {
                 let mut all = self.busy_until.borrow_mut();
                 let until = all.entry(request.disk).or_default();
                 *until = self.world.time().max(*until) + delay;
+                self.busy_time.update(|time| time + delay);
             }
         }
         let target = self.target_of(request)?;
         self.expose_all();
         if target.part == Part::Data {
+            self.follow_whole_slot(&target, request);
             for (at, spot) in target.blocks(request) {
                 if let Some(data) = written(request, spot) {
                     self.follow_write(&target, at, spot, data);
@@ -327,6 +355,17 @@ impl Auditor {
             }
         }
         self.strike(&target, request)
+    }
+
+    /// Notes a write that marks a whole slot of a snapshot store. The pool does that if damage may hide a torn save.
+    fn follow_whole_slot(&self, target: &Target, request: &Request<'_>) {
+        if let (Access::Write(data), Some(store)) = (&request.access, &target.record.store)
+            && is_snapshot_store(&target.record)
+            && data.len() == store.chunk_bytes as usize
+            && data.chunks(BLOCK as usize).all(is_mark)
+        {
+            self.ledger.borrow_mut().has_marked_slot = true;
+        }
     }
 
     /// Only a later change of the window exposes a mark. The pool must not write one where it cannot keep it damaged.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use block::simulation::{SimDevice, SimWorld};
 use bytes::Bytes;
+use volume_manager::config::StoreKind;
 use volume_manager::pool::check::PoolCheck;
 use volume_manager::pool::snapshots;
 use volume_manager::volume::SnapshotReadError;
@@ -157,9 +158,9 @@ pub async fn data(life: &Life) {
             };
             let read = async |part| {
                 let read = async || guest.data_of(&part).await;
-                past_busy_disks(life, read, |error| life.is_not_ready(error)).await
+                past_outages(life, read, |error| life.may_be_not_ready(&volume, error)).await
             };
-            let data = read_around_damage(life, sectors.end, read, is_damage).await;
+            let data = read_around_damage(life, sectors.end, 8, read, is_damage).await;
             if data.is_err() && life.may_lose_origin(&volume) {
                 life.give_up(number);
                 return Ok(());
@@ -186,21 +187,15 @@ pub async fn data(life: &Life) {
     }
 }
 
-/// Repeats a read that gets NOT READY while a disk is busy with a bad sector, as a guest does. It must get an answer in the end.
-///
-/// A read of a damaged block also gets NOT READY if another copy becomes current during it. That happens only once.
-async fn past_busy_disks<T, E>(
+/// Repeats a read that may get NOT READY, as a guest does. It must get an answer in the end.
+async fn past_outages<T, E>(
     life: &Life,
     read: impl AsyncFn() -> Result<T, E>,
-    is_not_ready: impl Fn(&E) -> bool,
+    may_be_not_ready: impl Fn(&E) -> bool,
 ) -> Result<T, E> {
-    let mut may_meet_new_copy = life.plan.faults.is_some();
     loop {
         match read().await {
-            Err(error)
-                if is_not_ready(&error)
-                    && (life.auditor.has_busy_disk() || std::mem::take(&mut may_meet_new_copy)) =>
-            {
+            Err(error) if may_be_not_ready(&error) => {
                 life.count("read repeated");
                 life.world.clock().sleep(Duration::from_secs(1)).await;
             }
@@ -209,20 +204,28 @@ async fn past_busy_disks<T, E>(
     }
 }
 
-/// Reads the first `sectors` used sectors. Blocks that the pool refuses are filled with [`REFUSED`].
+/// Reads the first `sectors` used sectors. Blocks that the pool refuses are filled with [`REFUSED`]. A fault may cost the aligned
+/// `unit` of sectors that it has hit.
 async fn read_around_damage<E>(
     life: &Life,
     sectors: u64,
+    unit: u64,
     read: impl AsyncFn(Range<u64>) -> Result<Bytes, E>,
     is_refusal: impl Fn(&E) -> bool,
 ) -> Result<Bytes, E> {
+    let was_hit = |sector: u64| {
+        let first = sector / unit * unit;
+        (first..first + unit)
+            .step_by(8)
+            .any(|it| life.was_damaged(it))
+    };
     let (mut all, mut parts) = (Vec::new(), vec![(0, sectors)]);
     while let Some((start, end)) = parts.pop() {
         match read(start..end).await {
             Ok(data) if end - start == sectors => return Ok(data),
             Ok(data) => all.extend_from_slice(&data),
             Err(error) if !is_refusal(&error) => return Err(error),
-            Err(_) if end - start <= 8 && !life.was_damaged(start) => violation(&format!(
+            Err(_) if end - start <= 8 && !was_hit(start) => violation(&format!(
                 "used sector {start} is refused, and no fault has hit it"
             )),
             Err(_) if end - start <= 8 => all.extend_from_slice(&content::data(
@@ -274,9 +277,10 @@ pub async fn snapshot(life: &Life, number: u32, name: &str) {
     let Ok((volume, record)) = snapshots::get(&life.pool, &name_of(number), name) else {
         violation(&format!("the snapshot v{number}@{name} is gone"));
     };
-    let is_not_ready = |error: &SnapshotReadError| match error {
-        SnapshotReadError::Volume(error) => life.is_not_ready(error),
-        other => matches!(other, SnapshotReadError::Unavailable(_)),
+    let may_be_not_ready = |error: &SnapshotReadError| match error {
+        SnapshotReadError::Volume(error) => life.may_be_not_ready(&volume, error),
+        SnapshotReadError::Unavailable(_) => life.uses_busy_disk(&volume),
+        _ => false,
     };
     let read = async |part: Range<u64>| {
         let length_bytes = ((part.end - part.start) * SECTOR) as usize;
@@ -285,16 +289,20 @@ pub async fn snapshot(life: &Life, number: u32, name: &str) {
                 volume.read_snapshot(record.uuid, life.bytes_at(part.start), length_bytes);
             reading.await.map(Bytes::from)
         };
-        past_busy_disks(life, read, is_not_ready).await
+        past_outages(life, read, may_be_not_ready).await
     };
     // The entry of a saved chunk remembers its lost blocks, so they are refused without a new verdict about them.
     let is_damage = |error: &SnapshotReadError| {
         matches!(error, SnapshotReadError::FailsChecksum { .. })
-            && (life.auditor.has_just_refused() || life.auditor.ledger().has_refused())
+            && (life.auditor.has_just_refused() || life.auditor.ledger().has_saved_mark())
     };
+    let store = life.pool.store_of(&volume, StoreKind::Snapshots);
+    let slot_bytes = store.and_then(|it| Some(it.record().store.as_ref()?.chunk_bytes));
+    let slot_bytes = slot_bytes.filter(|_| life.auditor.ledger().has_marked_slot);
     let data = read_around_damage(
         life,
         (record.size_bytes - life.bytes_at(0)) / SECTOR,
+        slot_bytes.map_or(8, |it| u64::from(it) / SECTOR),
         read,
         is_damage,
     )

@@ -144,7 +144,11 @@ pub async fn after_damage(life: &Life) {
     let dirty = async || {
         let mut volumes = life.pool.volumes_and_stores().into_iter();
         let is_dirty = |volume: &Arc<Volume<SimDevice>>| {
-            !volume.mirror().dirty().is_empty() || !volume.mirror().in_doubt().is_empty()
+            // A block that stays unsettled keeps its region dirty.
+            let may_stay_dirty =
+                volume.mirror().unsettled_bytes() > 0 && life.auditor.is_settled(&**volume);
+            !volume.mirror().dirty().is_empty() && !may_stay_dirty
+                || !volume.mirror().in_doubt().is_empty()
         };
         volumes
             .find(is_dirty)

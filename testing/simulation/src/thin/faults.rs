@@ -57,8 +57,7 @@ async fn weakness_with(life: &Life, counts_copiers: bool) -> Option<String> {
         // Its checksums would be lost with the other copy. That is reported, but no fault has hit them.
         let is_behind =
             is_behind || life.plan.is_about_checksums() && volume.mirror().lacks_directory();
-        (is_behind || is_busy || volume.mirror().unsettled_bytes() > 0)
-            .then(|| format!("{record:?}"))
+        (is_behind || is_busy || !life.auditor.is_settled(&**volume)).then(|| format!("{record:?}"))
     })
 }
 

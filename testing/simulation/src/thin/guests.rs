@@ -132,6 +132,7 @@ pub async fn change_keys(life: Rc<Life>) {
         };
         life.note(number, |shadow, _| shadow.keys.push(after.clone()));
         let (begun, had_trouble) = (life.world.time(), life.has_trouble());
+        let is_excused = || had_trouble || life.has_trouble() || life.has_busy_keys(&volume);
         let commit = async {
             let region = volume.private_region().map_err(|error| error.to_string())?;
             region
@@ -142,9 +143,9 @@ pub async fn change_keys(life: Rc<Life>) {
         let result = life.attempt(("change keys", number), commit).await;
         let taken = life.world.time() - begun;
         match result {
-            Ok(()) if taken > FENCE_LIMIT && !had_trouble && !life.has_trouble() => violation(
-                &format!("a change of the keys of v{number} takes {taken:?}"),
-            ),
+            Ok(()) if taken > FENCE_LIMIT && !is_excused() => violation(&format!(
+                "a change of the keys of v{number} takes {taken:?}"
+            )),
             Ok(()) => drop(life.note(number, |shadow, _| shadow.keys = vec![after])),
             Err(_) if life.has_trouble() || !is_open(&life, number) => {}
             Err(error) => violation(&format!("the keys of v{number} cannot be changed: {error}")),
@@ -195,7 +196,8 @@ impl Guest<'_> {
         let is_damaged = (awaits_copy || matches!(error, VolumeError::Damaged { .. }))
             && self.life.auditor.has_just_refused();
         let may_fail = is_damaged
-            || self.life.is_not_ready(error) && self.life.may_lack_an_answer()
+            || self.life.may_be_not_ready(self.volume, error)
+            || error.is_outage() && self.life.may_lack_an_answer()
             || self.life.may_fail_writes()
             || self.life.may_lose_origin(self.volume);
         if is_open(self.life, self.number) && !may_fail {
@@ -351,7 +353,7 @@ impl Guest<'_> {
             is_fenced.set(true);
             self.volume.wake_layers();
             // A fence must wait for a write that is queued on a disk behind a bad sector.
-            let has_trouble = || life.has_trouble() || life.auditor.has_busy_disk();
+            let has_trouble = || life.has_trouble() || life.uses_busy_disk(self.volume);
             loop {
                 let had_trouble = has_trouble();
                 life.world.clock().sleep(FENCE_LIMIT).await;

@@ -213,13 +213,36 @@ impl Life {
     /// Whether a request may fail, because one copy of a block is damaged and the other one does not answer.
     pub fn may_lack_an_answer(&self) -> bool {
         self.plan.faults.is_some() && self.model.borrow().failed_disk.is_some()
-            || self.auditor.has_busy_disk()
     }
 
-    /// Whether an error is an outage, or the end of a wait for something that a busy disk holds up, such as a slab's table.
-    pub fn is_not_ready(&self, error: &VolumeError) -> bool {
-        error.is_outage()
-            || matches!(error, VolumeError::NotServed { .. }) && self.auditor.has_busy_disk()
+    /// Whether a disk of the volume or of its stores is busy with a bad sector. A thin volume or a clone may use any disk.
+    pub fn uses_busy_disk(&self, volume: &Volume<SimDevice>) -> bool {
+        let record = volume.record();
+        if record.thin.is_some() || record.origin.is_some() || record.resume.conversion.is_some() {
+            return self.auditor.has_busy_disk();
+        }
+        let stores = self.pool.stores_of(volume);
+        let mut records = stores.iter().map(|it| it.record()).chain([record]);
+        records.any(|it| {
+            it.extents()
+                .any(|it| self.auditor.is_busy_device(it.device))
+        })
+    }
+
+    /// Whether so many disks with keys of the volume are busy with bad sectors that the others are no majority.
+    pub fn has_busy_keys(&self, volume: &Volume<SimDevice>) -> bool {
+        let keys = &volume.record().keys;
+        let busy = keys
+            .iter()
+            .filter(|it| self.auditor.is_busy_device(it.extent.device));
+        2 * busy.count() >= keys.len()
+    }
+
+    /// Whether a bad sector explains this NOT READY. A busy disk also holds up what requests wait for, such as a slab's table.
+    pub fn may_be_not_ready(&self, volume: &Volume<SimDevice>, error: &VolumeError) -> bool {
+        let is_not_served = matches!(error, VolumeError::NotServed { .. });
+        (error.is_outage() || is_not_served) && self.uses_busy_disk(volume)
+            || error.is_outage() && self.auditor.has_just_met_new_copy()
     }
 
     /// Whether a snapshot store may have damage that only its own checksums notice. It then gives a snapshot up.

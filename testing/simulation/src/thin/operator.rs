@@ -168,6 +168,7 @@ impl<'a> Operator<'a> {
         let Err(error) = self.life.attempt((kind, self.number), command).await else {
             return true;
         };
+        // Every command needs the configuration, which is on all disks.
         let has_failed = error.kind() == PoolErrorKind::Failed
             && !had_trouble
             && !self.life.has_trouble()

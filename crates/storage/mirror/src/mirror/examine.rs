@@ -6,7 +6,7 @@ use block::BlockDevice;
 use block::join::{boxed, join_all};
 use smallvec::SmallVec;
 
-use super::checksums::probes::{Rule, keeps};
+use super::checksums::probes::{self, RangeVerdict, Rule, keeps};
 use super::checksums::{BLOCK_BYTES, Sum};
 use super::judge::{BlockVerdict, Evidence, Standing, Unread, Version, VersionProof, judge};
 use super::regions::found::Found;
@@ -231,8 +231,12 @@ impl<D: BlockDevice> Mirror<D> {
     ) -> bool {
         let is_attached_since =
             |now: LayoutGuard<D>| now.plexes.iter().any(|it| layout.plex(it.uuid).is_none());
-        !(layout.readable_in(range) - readable).is_empty()
-            || self.layout().is_ok_and(is_attached_since)
+        let has_one = !(layout.readable_in(range) - readable).is_empty()
+            || self.layout().is_ok_and(is_attached_since);
+        if has_one {
+            probes::show(self, range, RangeVerdict::NewCopy);
+        }
+        has_one
     }
 
     /// Reads blocks again that may have been damaged on their way, and asks the stale plexes for those that no valid one has

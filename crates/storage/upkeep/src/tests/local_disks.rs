@@ -132,6 +132,11 @@ impl std::fmt::Display for Places {
 
 /// Whether the volume is served, and all copies of its data and its keys are current.
 async fn is_current(volume: &Volume<Lent>) -> bool {
+    has_all_copies(volume).await && volume.mirror().unsettled_bytes() == 0
+}
+
+/// The same, but its copies may still differ where a crash has interrupted writes.
+async fn has_all_copies(volume: &Volume<Lent>) -> bool {
     let Ok(region) = volume.private_region() else {
         return false;
     };
@@ -141,13 +146,17 @@ async fn is_current(volume: &Volume<Lent>) -> bool {
         |plex: &Plex| plex.is_attached() && volume.mirror().missing_bytes(plex.uuid) == 0;
     record.job.is_none()
         && record.plexes.iter().all(is_complete)
-        && volume.mirror().unsettled_bytes() == 0
         && health.len() == record.keys.len()
         && health.iter().all(|it| it.health == ReplicaHealth::Current)
 }
 
 /// Whether the pool would serve every volume without any one computer.
 async fn is_protected(pool: &LentPool) -> bool {
+    is_protected_with(pool, |volume| volume.mirror().unsettled_bytes() == 0).await
+}
+
+/// The same with another test of whether a volume is settled.
+async fn is_protected_with(pool: &LentPool, is_settled: impl Fn(&Volume<Lent>) -> bool) -> bool {
     let places = Places::of(pool).await;
     for volume in pool
         .volumes_and_stores()
@@ -156,7 +165,10 @@ async fn is_protected(pool: &LentPool) -> bool {
     {
         let record = volume.record();
         let is_online = |extent: &Extent| places.online.contains(&places.path(extent));
-        if !is_current(&volume).await || record.plexes.len() < 2 || !record.extents().all(is_online)
+        if !has_all_copies(&volume).await
+            || !is_settled(&volume)
+            || record.plexes.len() < 2
+            || !record.extents().all(is_online)
         {
             return false;
         }

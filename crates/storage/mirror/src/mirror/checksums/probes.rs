@@ -30,6 +30,8 @@ pub enum RangeVerdict {
     Counted(Uuid),
     /// A write was refused, because too many checksums are not stored.
     Crowded,
+    /// No copy that was asked is intact, but another one has become readable meanwhile. A request gets NOT READY.
+    NewCopy,
 }
 
 /// A verdict, while its range is still locked.

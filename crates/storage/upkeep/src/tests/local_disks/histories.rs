@@ -220,7 +220,7 @@ impl History {
                 && devices
                     .iter()
                     .all(|it| it.online && it.closed.is_none() && it.config_current)
-                && is_protected(pool).await
+                && is_protected_with(pool, |it| self.audit.auditor.is_settled(it)).await
         };
         // Stop creating unreadable sectors. A read of such a sector takes long to fail, so new ones would appear faster than the
         // pool can find and repair them.

@@ -232,17 +232,18 @@ impl Site {
 
     /// Waits for a server that has its lease, and for whose pool `is` returns true.
     pub(super) async fn until(&self, what: &str, is: impl AsyncFn(&LentPool) -> bool) -> Server {
-        self.until_within(Duration::from_secs(60), what, is).await
+        self.until_within(|| Duration::from_secs(60), what, is)
+            .await
     }
 
-    /// [`Site::until`] with another limit.
+    /// [`Site::until`] with another limit, which may grow during the wait.
     pub(super) async fn until_within(
         &self,
-        limit: Duration,
+        limit: impl Fn() -> Duration,
         what: &str,
         is: impl AsyncFn(&LentPool) -> bool,
     ) -> Server {
-        for _ in 0..limit.as_millis() / 100 {
+        for _ in (0..).take_while(|tenths| 100 * tenths < limit().as_millis()) {
             for server in self.servers() {
                 if server.answer(is(&server.pool)).await == Some(true) {
                     return server;
@@ -256,7 +257,7 @@ impl Site {
             let volumes = server.pool.volumes();
             state.extend(volumes.iter().filter_map(|it| it.fault()));
         }
-        panic!("{what}: not within {limit:?}\n{}{state}", self.story());
+        panic!("{what}: not within {:?}\n{}{state}", limit(), self.story());
     }
 
     pub(super) async fn server(&self) -> Server {

@@ -182,7 +182,10 @@ impl History {
         // The active server may still change, if the other server was about to take over.
         for _ in 0..3 {
             let what = format!("seed {}: all is served after a crash", self.seed);
-            let limit = Duration::from_secs(60) + self.audit.auditor.time_for_bad_sectors();
+            // The time that disks spend on bad sectors does not count, up to an hour.
+            let before = self.audit.auditor.busy_time();
+            let busy = || (self.audit.auditor.busy_time() - before).min(Duration::from_secs(3600));
+            let limit = || Duration::from_secs(60) + busy();
             let server = site
                 .until_within(limit, &what, async |it| self.is_back(it).await)
                 .await;
@@ -254,13 +257,13 @@ impl History {
             .filter(|it| !it.is_store() || it.key().is_slab())
             .all(|volume| {
                 let is_done = |plex: &Plex| {
-                    plex.is_attached() && volume.mirror().missing_bytes(plex.uuid) == 0
-                        || plex.extents().any(is_lost)
+                    let is_resynced = volume.mirror().missing_bytes(plex.uuid) == 0
+                        || self.audit.auditor.stalls_at_bad_sector(&**volume);
+                    plex.is_attached() && is_resynced || plex.extents().any(is_lost)
                 };
                 volume.fault().is_none()
                     && !volume.is_closed()
-                    && (volume.record().plexes.iter().all(is_done)
-                        || self.audit.auditor.stalls_at_bad_sector(&**volume))
+                    && volume.record().plexes.iter().all(is_done)
             })
     }
 }

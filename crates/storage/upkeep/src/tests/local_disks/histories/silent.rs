@@ -219,8 +219,10 @@ impl Audit {
     ) -> bool {
         let is_refusal =
             matches!(error, VolumeError::Damaged { .. }) && self.auditor.has_just_refused();
-        let is_unanswered =
-            error.is_outage() && (self.stage.is_troubled() || self.auditor.has_busy_disk());
+        let is_unanswered = error.is_outage()
+            && (self.stage.is_troubled()
+                || self.auditor.has_busy_disk()
+                || self.auditor.has_just_met_new_copy());
         (is_refusal || is_unanswered) && self.auditor.ledger().was_hit(volume.uuid(), &bytes)
     }
 }
