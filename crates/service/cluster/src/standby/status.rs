@@ -64,13 +64,8 @@ impl Standby {
         let mut view = status.view.lock();
         view.serving = devices.heartbeat().map(|mark| match devices.notice() {
             Some(notice) if devices.opening() == mark.opening => notice.server.clone(),
-            // A new server's heartbeat can arrive before its notice. The mark has only its host name, which may differ.
-            earlier => (earlier.iter().flat_map(|notice| &notice.servers))
-                .find(|server| server.key == mark.key)
-                .map_or_else(
-                    || mark.server.computer.clone(),
-                    |server| server.name.clone(),
-                ),
+            // A new server's heartbeat can arrive before its notice.
+            _ => devices.server_of(mark).name,
         });
         view.problems = self.takeover.failure().into_iter().collect();
         self.prover.show(&mut view);

@@ -118,7 +118,7 @@ impl VerifyOps {
         sink: &mut dyn Sink,
     ) -> Result<Verified, Failure> {
         let volume = lookup::volume_or_store(&self.pool, name)?;
-        let believe = self.device_to_believe(name, repair, believe)?;
+        let believe = self.device_to_believe(&volume, repair, believe)?;
         self.verify_and_wait(volume, (repair, believe), false, operator, sink)?
     }
 
@@ -133,7 +133,7 @@ impl VerifyOps {
         volume
             .check_served()
             .map_err(|error| explain(&error.into()))?;
-        let believe = self.device_to_believe(name, repair, believe)?;
+        let believe = self.device_to_believe(&volume, repair, believe)?;
         self.verifier.leave(self.resume_or_begin(
             volume,
             (repair, believe),
@@ -146,7 +146,7 @@ impl VerifyOps {
 
     fn device_to_believe(
         &self,
-        name: &str,
+        volume: &Volume<Disk>,
         repair: bool,
         believe: Option<String>,
     ) -> Result<Option<uuid::Uuid>, Failure> {
@@ -156,14 +156,11 @@ impl VerifyOps {
             )
             .advise("request a repair as well"));
         }
-        if let Some(replica) = lookup::volume_or_store(&self.pool, name)?
-            .record()
-            .replica
-            .as_ref()
-            .filter(|_| believe.is_some())
-        {
+        let record = volume.record();
+        let name = &record.name;
+        if let Some(replica) = record.replica.as_ref().filter(|_| believe.is_some()) {
             return Err(Failure::refused(format!("volume {name} is a replica, and damage that it accepts would never be sent again"))
-.advise(format!("run 'ringfence replica sync GROUP' at site {}. If that site is lost, promote this one first", replica.site)));
+                .advise(format!("run 'ringfence replica sync GROUP' at site {}. If that site is lost, promote this one first", replica.site)));
         }
         Ok(match believe {
             Some(device) => {

@@ -161,13 +161,18 @@ impl Devices {
     /// The server that was active last, unless that was this one.
     pub(in crate::standby) fn before(&self) -> Option<KnownServer> {
         let last = self.watch.last().filter(|mark| mark.key != self.key)?;
-        let known = self.notice.iter().flat_map(|notice| &notice.servers);
-        let named = known.clone().find(|server| server.key == last.key).cloned();
-        Some(named.unwrap_or_else(|| KnownServer {
-            name: last.server.computer.clone(),
-            key: last.key,
+        Some(self.server_of(last))
+    }
+
+    /// The server that has written a mark. If no notice lists it yet, it gets its host name, which the mark has.
+    pub(in crate::standby) fn server_of(&self, mark: &ServingMark) -> KnownServer {
+        let mut known = self.notice.iter().flat_map(|notice| &notice.servers);
+        let named = known.find(|server| server.key == mark.key).cloned();
+        named.unwrap_or_else(|| KnownServer {
+            name: mark.server.computer.clone(),
+            key: mark.key,
             ..KnownServer::default()
-        }))
+        })
     }
 
     /// The other servers that may write to the devices, and whether all devices have reservations.
