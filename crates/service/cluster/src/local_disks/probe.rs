@@ -69,7 +69,8 @@ impl Found {
     /// Updates the history of `link` with `seen`, and returns the facts that decide whether the link is used.
     fn facts_of(&mut self, link: SocketAddr, seen: LinkUse) -> link::Facts {
         let since = self.well_since.entry(link).or_insert_with(Instant::now);
-        if self.links.get(&link) != Some(&0) || seen.quality.has_trouble || seen.quality.is_lossy {
+        let failures = self.links.get(&link);
+        if failures.is_some_and(|it| *it > 0) || seen.quality.has_trouble || seen.quality.is_lossy {
             *since = Instant::now();
         }
         let is_lossy = seen.quality.is_lossy || seen.quality.is_failing;
@@ -81,7 +82,8 @@ impl Found {
         link::Facts {
             is_in_use: seen.is_in_use,
             is_lossy,
-            well_for: since.elapsed(),
+            // Only named links are checked one by one. Connections must not move to a link that nothing has checked.
+            well_for: failures.map_or(Duration::ZERO, |_| since.elapsed()),
         }
     }
 
@@ -423,6 +425,28 @@ impl Probes {
                 .map(|link| (Some(*link), check(vec![*link])))
                 .collect(),
             false => vec![(None, check(peer.links.clone()))],
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_loss_on_a_link_that_was_left_is_forgotten_even_if_nobody_checks_it() {
+        let link = "192.0.2.1:3264".parse().unwrap();
+        for is_checked in [true, false] {
+            let (mut found, mut seen) = (Found::default(), LinkUse::default());
+            found.links.extend(is_checked.then_some((link, 0)));
+            seen.quality.is_failing = true;
+            found.facts_of(link, seen);
+            found.facts_of(link, LinkUse::default());
+            assert!(found.lossy.contains(&link));
+            *found.well_since.get_mut(&link).unwrap() -= LOSSY_FOR;
+            let facts = found.facts_of(link, LinkUse::default());
+            assert!(found.lossy.is_empty());
+            assert_eq!(facts.well_for >= LOSSY_FOR, is_checked);
         }
     }
 }
