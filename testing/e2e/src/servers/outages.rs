@@ -150,20 +150,25 @@ impl Trial {
         self.lab.wait_until_well()?;
         self.take_down(standby, How::Kill)?;
         self.continues_without(active, standby)?;
-        (0..3).try_for_each(|_| self.continues())?;
+        (0..20).try_for_each(|_| self.continues())?;
         self.lab.disks()?.slow_down(standby, Some(SLOW));
         self.lab.start_computer(standby)?;
         let active = &self.lab.computers[active];
-        let is_paused = eventually("the resync", || {
-            if active.cli_finish(&["job", "pause", "ledger"])?.code == 0 {
-                return Ok(true);
-            }
-            let volume = active.cli_json(&["volume", "show", "ledger"])?;
-            ensure!(volume["health"] == "good", "{volume}");
-            Ok(false)
+        let is_good = || {
+            Ok::<_, anyhow::Error>(
+                active.cli_json(&["volume", "show", "ledger"])?["health"] == "good",
+            )
+        };
+        let paused = eventually("the resync", || {
+            let is_paused = active.cli_finish(&["job", "pause", "ledger"])?.code == 0;
+            ensure!(is_paused || is_good()?, "it has not begun");
+            Ok(())
         });
         self.lab.disks()?.slow_down(standby, None);
-        is_paused
+        paused?;
+        // A paused job finishes the pieces that it has begun, and ends if those were the last.
+        sleep(TAKEOVER);
+        Ok(!is_good()?)
     }
 
     /// The server gets SIGTERM while the standby's resync is paused. It says that it waits, serves on, and ends by itself after
