@@ -59,6 +59,10 @@ use crate::{Failure, Length, Simulation};
 /// The seeds that once broke something. See [`crate::volumes::kept::KEPT`].
 pub const KEPT: &[Kept] = &[
     Kept {
+        seed: 229,
+        reason: "a verification failed just after a power cut, because the table of a new slab was still being read",
+    },
+    Kept {
         seed: 1_223_030_704,
         reason: "a guest read a write whose new entry could not be written, and a kill took it away",
     },

@@ -1,16 +1,21 @@
 //! The verification of a thin volume. It compares the slabs that the volume and its snapshots read, one after the other.
 
 use std::cell::RefCell;
+use std::time::Duration;
 
 use block::BlockDevice;
 use job_engine::Stopped;
 use pool_config::VerificationRecord;
 use volume::Volume;
+use volume::thin::SlabState;
 
 use super::Verification;
 use super::comparison::{Comparison, merge_part};
 use crate::pool::jobs::error::JobError;
 use crate::pool::{Pool, PoolError, thin};
+
+/// How long a verification waits for the table of a slab.
+const TABLE_PATIENCE: Duration = Duration::from_secs(60);
 
 impl<D: BlockDevice> Verification<D> {
     /// Compares the slabs from `position` on, and advances it after each. Returns why it ended early.
@@ -32,6 +37,7 @@ impl<D: BlockDevice> Verification<D> {
             }
             let own = RefCell::new(VerificationRecord::default());
             let comparing = async {
+                wait_for_table(pool, &slab).await;
                 let comparison = Comparison::open(pool, &slab, &self.job, self.options())?
                     .into_part(progress, &self.volume);
                 let used_bytes = comparison.used_bytes();
@@ -48,12 +54,32 @@ impl<D: BlockDevice> Verification<D> {
                 // Its chunks have moved, and it was deleted.
                 Err(_) if pool.volume_with(slab.uuid()).is_none() => {}
                 Err(error) => {
-                    let (volume, problem) = (self.volume.record().name.clone(), error.to_string());
+                    let problem = match error {
+                        // Its advice would stand there twice.
+                        PoolError::Job(JobError::Copies { volume, problem }) => {
+                            format!("{volume}: {problem}")
+                        }
+                        other => other.to_string(),
+                    };
+                    let volume = self.volume.record().name.clone();
                     return Err(JobError::Copies { volume, problem }.into());
                 }
             }
         }
         Ok(None)
+    }
+}
+
+/// Waits while the table of a slab is being read. A volume is served before that if it has no data in that slab yet.
+async fn wait_for_table<D: BlockDevice>(pool: &Pool<D>, slab: &Volume<D>) {
+    let is_loading = || {
+        thin::map(pool)
+            .slab(slab.lun())
+            .is_some_and(|it| it.state == SlabState::Loading)
+    };
+    let deadline = pool.clock.now() + TABLE_PATIENCE;
+    while is_loading() && pool.clock.now() < deadline {
+        pool.clock.sleep(Duration::from_millis(50)).await;
     }
 }
 
