@@ -18,8 +18,8 @@ use super::slots::Slots;
 use super::store::placement::run_length;
 use super::store::{Piece, Store, StoreError, Table};
 use crate::Volume;
-use crate::chunks::ChunkSet;
-use crate::damage::{MarksDamage, Salvaged};
+use crate::chunks::{ChunkSet, merged};
+use crate::damage::{BLOCK_BYTES, MarksDamage, Salvaged};
 use crate::layer::Layer;
 
 /// The sizes that a chunk can have. A piece of the table is one chunk.
@@ -79,9 +79,8 @@ impl<D: BlockDevice> Store<D> {
             if may_be_torn && store.erase_entry(owner, piece, entry).await? {
                 continue;
             }
-            // A block that fails its own checksum costs only itself, or at most its chunk.
             if has_damaged_block && may_be_torn {
-                store.give_up_if_unproven(owner, entry).await?;
+                store.mark_unproven_blocks(owner, entry).await?;
             } else if !has_damaged_block {
                 let table = store.table.lock();
                 let reads_it = |generation: &u32| {
@@ -278,26 +277,34 @@ impl<D: BlockDevice> Store<D> {
         Ok(true)
     }
 
-    /// Marks a whole slot as damaged if a crash may have torn its save. One damaged block keeps the others from being verified.
+    /// Keeps a damaged block from hiding a torn save. Such a block keeps the rest of its slot from being verified.
     ///
-    /// The volume's chunk differs from the entry. If a write has changed it, the save was complete. Only the volume's checksums
-    /// can tell such a write from damage. A store without checksums refuses the whole slot anyway.
-    async fn give_up_if_unproven(
+    /// If the volume still has that block, the slot can be verified with it. Otherwise only those blocks are certain that the slot
+    /// and the volume share, and the others are marked as damaged.
+    async fn mark_unproven_blocks(
         &self,
         owner: &Snapshots<impl Layer, D>,
         entry: Entry,
     ) -> Result<(), StoreError> {
-        let (record, mirror) = (owner.context.record(), self.volume.mirror());
-        let was_written = record.has_checksum_areas()
-            && !record.is_computing_checksums()
-            && self
-                .old_content(owner, entry.chunk)
-                .await?
-                .damaged
-                .is_empty();
-        if !was_written && mirror.has_active_checksums() {
-            let slot = self.offset_of(entry.slot)..self.offset_of(entry.slot + 1);
-            boxed(mirror.mark_damaged(slot)).await?;
+        let mirror = self.volume.mirror();
+        if !mirror.has_active_checksums() {
+            // Such a store refuses the whole slot.
+            return Ok(());
+        }
+        let mut saved = self.salvage_slots(entry.slot..entry.slot + 1).await?;
+        let present = self.old_content(owner, entry.chunk).await?.data;
+        let within = |bytes: &Range<u64>| bytes.start as usize..bytes.end as usize;
+        for bytes in saved.damaged.iter().map(within) {
+            saved.data[bytes.clone()].copy_from_slice(&present[bytes]);
+        }
+        if verify_content(&saved.data, entry.crc).is_none() {
+            let starts = (0..self.chunk_bytes).step_by(BLOCK_BYTES as usize);
+            let blocks = starts.map(|at| at..at + BLOCK_BYTES);
+            let differing = blocks.filter(|it| saved.data[within(it)] != present[within(it)]);
+            let unproven = merged(differing);
+            mirror
+                .mark_all_damaged(self.offset_of(entry.slot), &unproven)
+                .await?;
         }
         Ok(())
     }

@@ -237,8 +237,7 @@ fn a_bad_sector_in_the_store_does_not_hide_a_torn_save() {
         // The volume's chunk is damaged too, so it cannot replace the save.
         case.break_sector(0, 2 * PAGE, Damage::PROMPT);
         case.after_restart(async |case| {
-            let chunk = Vec::from_iter((0..CHUNK).step_by(PAGE as usize));
-            assert_eq!(damaged_in(&case.v, "s").await, chunk);
+            assert_eq!(damaged_in(&case.v, "s").await, [0, PAGE, 2 * PAGE]);
             assert_eq!(case.states(), [SnapshotState::Good]);
         })
         .await;
