@@ -83,8 +83,8 @@ pub struct Ledger {
     /// The blocks that no current copy could read while they were in the window. They got no checksum.
     pub(crate) without_checksum: BTreeSet<Address>,
     pub(crate) has_refused: bool,
-    /// Whether a whole slot of a snapshot store was marked as damaged.
-    pub has_marked_slot: bool,
+    /// Whether blocks of a snapshot store were marked as lost because their save may be torn.
+    pub has_given_up_saved_data: bool,
     /// Whether a write was refused because too many checksums were not stored, in this life or an earlier one.
     pub was_ever_crowded: bool,
     /// It is emptied whenever a wound is exposed.
@@ -121,7 +121,7 @@ impl Ledger {
         self.exposed().any(|wound| wound.is_in_snapshot_store)
     }
 
-    /// Whether a chunk was ever saved for a snapshot without one of its blocks.
+    /// Whether a block of a snapshot store was ever marked as lost.
     pub fn has_saved_mark(&self) -> bool {
         let mut wounds = self.wounds.values().flatten();
         wounds.any(|it| it.cause == Cause::Mark && it.is_in_snapshot_store)

@@ -39,7 +39,7 @@ pub struct Auditor {
     /// The window of each volume, when its wounds were last exposed.
     windows: RefCell<BTreeMap<Uuid, window::Window>>,
     last_refusal: Cell<Option<Duration>>,
-    last_new_copy: Cell<Option<Duration>>,
+    last_race: Cell<Option<Duration>>,
     was_crowded: Cell<bool>,
     /// How many sectors it has made unreadable. `None` during a pause.
     unreadable_sectors: Cell<Option<u32>>,
@@ -130,7 +130,7 @@ impl Auditor {
             was_damaged: RefCell::default(),
             windows: RefCell::default(),
             last_refusal: Cell::new(None),
-            last_new_copy: Cell::new(None),
+            last_race: Cell::new(None),
             was_crowded: Cell::new(false),
             unreadable_sectors: Cell::new(Some(0)),
             busy_until: RefCell::default(),
@@ -164,10 +164,11 @@ impl Auditor {
             .is_some_and(|at| self.world.time() - at < Duration::from_secs(60))
     }
 
-    /// Whether a copy has become readable during a read of a damaged block, within the last second.
-    pub fn has_just_met_new_copy(&self) -> bool {
-        let last = self.last_new_copy.get();
-        last.is_some_and(|at| self.world.time() - at < Duration::from_secs(1))
+    /// Whether a read of damage has raced with a new copy or the end of checksums. A saver that has failed for it tries again
+    /// within 2 s.
+    pub fn has_just_raced(&self) -> bool {
+        let last = self.last_race.get();
+        last.is_some_and(|at| self.world.time() - at < Duration::from_secs(2))
     }
 
     /// Makes no sector unreadable for now. Returns the time in which disks can report each earlier one twice.
@@ -272,7 +273,8 @@ impl Auditor {
                 Cause::Unreadable => unreadable.iter().any(|it| self.held(*it) == wound.good),
                 _ => false,
             };
-            let is_left = wounds.iter().all(|wound| !wound.is_exposed)
+            let is_left = !ledger.given_up.contains(&(record.uuid, *at))
+                && wounds.iter().all(|wound| !wound.is_exposed)
                 && wounds
                     .iter()
                     .any(|it| is_there(it) && copies.contains(&it.good));
@@ -347,9 +349,9 @@ impl Auditor {
         let target = self.target_of(request)?;
         self.expose_all();
         if target.part == Part::Data {
-            self.follow_whole_slot(&target, request);
             for (at, spot) in target.blocks(request) {
                 if let Some(data) = written(request, spot) {
+                    self.note_given_up(&target, request, spot);
                     self.follow_write(&target, at, spot, data);
                 }
             }
@@ -357,14 +359,14 @@ impl Auditor {
         self.strike(&target, request)
     }
 
-    /// Notes a write that marks a whole slot of a snapshot store. The pool does that if damage may hide a torn save.
-    fn follow_whole_slot(&self, target: &Target, request: &Request<'_>) {
-        if let (Access::Write(data), Some(store)) = (&request.access, &target.record.store)
+    /// Notes a write that replaces saved data with nothing but marks. The pool does that if damage may hide a torn save.
+    fn note_given_up(&self, target: &Target, request: &Request<'_>, spot: Spot) {
+        if let Access::Write(data) = request.access
             && is_snapshot_store(&target.record)
-            && data.len() == store.chunk_bytes as usize
             && data.chunks(BLOCK as usize).all(is_mark)
+            && !is_mark(&self.held(spot))
         {
-            self.ledger.borrow_mut().has_marked_slot = true;
+            self.ledger.borrow_mut().has_given_up_saved_data = true;
         }
     }
 

@@ -34,7 +34,7 @@ impl Auditor {
                 self.ledger.borrow_mut().was_ever_crowded = true;
                 return self.scene.count("too many changes", 1);
             }
-            RangeVerdict::NewCopy => return self.last_new_copy.set(Some(self.world.time())),
+            RangeVerdict::Raced => return self.last_race.set(Some(self.world.time())),
             RangeVerdict::Found(FindingKind::Unprotected) => return self.judge_loss(seen),
             RangeVerdict::Counted(plex) => ("damage: caught", vec![plex]),
             RangeVerdict::Found(FindingKind::Repaired { plex, .. }) => {

@@ -214,8 +214,8 @@ async fn read_around_damage<E>(
     is_refusal: impl Fn(&E) -> bool,
 ) -> Result<Bytes, E> {
     let was_hit = |sector: u64| {
-        let first = sector / unit * unit;
-        (first..first + unit)
+        let into_unit = (life.plan.first_sector + sector) % unit;
+        (sector.saturating_sub(into_unit)..sector + unit - into_unit)
             .step_by(8)
             .any(|it| life.was_damaged(it))
     };
@@ -279,7 +279,9 @@ pub async fn snapshot(life: &Life, number: u32, name: &str) {
     };
     let may_be_not_ready = |error: &SnapshotReadError| match error {
         SnapshotReadError::Volume(error) => life.may_be_not_ready(&volume, error),
-        SnapshotReadError::Unavailable(_) => life.uses_busy_disk(&volume),
+        SnapshotReadError::Unavailable(_) => {
+            life.uses_busy_disk(&volume) || life.auditor.has_just_raced()
+        }
         _ => false,
     };
     let read = async |part: Range<u64>| {
@@ -298,7 +300,7 @@ pub async fn snapshot(life: &Life, number: u32, name: &str) {
     };
     let store = life.pool.store_of(&volume, StoreKind::Snapshots);
     let slot_bytes = store.and_then(|it| Some(it.record().store.as_ref()?.chunk_bytes));
-    let slot_bytes = slot_bytes.filter(|_| life.auditor.ledger().has_marked_slot);
+    let slot_bytes = slot_bytes.filter(|_| life.auditor.ledger().has_given_up_saved_data);
     let data = read_around_damage(
         life,
         (record.size_bytes - life.bytes_at(0)) / SECTOR,

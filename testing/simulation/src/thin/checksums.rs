@@ -13,7 +13,7 @@
 //! - A request fails only with a medium error, and only after the pool has met a block that no readable copy has intact. While a
 //!   disk does not answer, it may also fail as an outage.
 //! - A block without a good copy costs a snapshot only that block. Only exposed damage may cost it more, or damage that may
-//!   hide a torn save. That costs the chunk.
+//!   hide a torn save. That costs at most the chunk.
 //! - A block that the pool marks as the copy of a damaged one counts against no device. Its text reaches no guest outside the
 //!   window.
 //! - A finding, or a device's count of errors, names only a block that is damaged on that copy.

@@ -28,7 +28,7 @@ pub async fn weakness(life: &Life) -> Option<String> {
     weakness_with(life, true).await
 }
 
-/// The same, but a block without a good copy may stop a clone or a conversion for good.
+/// The same, but a block without a good copy may stop a clone, a conversion, or a resync without checksums for good.
 pub async fn curable_weakness(life: &Life) -> Option<String> {
     weakness_with(life, !life.has_met_damage()).await
 }
@@ -47,6 +47,9 @@ async fn weakness_with(life: &Life, counts_copiers: bool) -> Option<String> {
         }
     }
     life.pool.volumes_and_stores().iter().find_map(|volume| {
+        if !counts_copiers && life.auditor.stalls_at_bad_sector(&**volume) {
+            return None;
+        }
         let record = volume.record();
         let mut plexes = record.plexes.iter().enumerate();
         let is_behind = plexes.any(|(position, plex)| {

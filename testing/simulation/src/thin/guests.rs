@@ -132,7 +132,6 @@ pub async fn change_keys(life: Rc<Life>) {
         };
         life.note(number, |shadow, _| shadow.keys.push(after.clone()));
         let (begun, had_trouble) = (life.world.time(), life.has_trouble());
-        let is_excused = || had_trouble || life.has_trouble() || life.has_busy_keys(&volume);
         let commit = async {
             let region = volume.private_region().map_err(|error| error.to_string())?;
             region
@@ -143,9 +142,16 @@ pub async fn change_keys(life: Rc<Life>) {
         let result = life.attempt(("change keys", number), commit).await;
         let taken = life.world.time() - begun;
         match result {
-            Ok(()) if taken > FENCE_LIMIT && !is_excused() => violation(&format!(
-                "a change of the keys of v{number} takes {taken:?}"
-            )),
+            Ok(())
+                if taken > FENCE_LIMIT
+                    && !had_trouble
+                    && !life.has_trouble()
+                    && !life.has_busy_keys(&volume).await =>
+            {
+                violation(&format!(
+                    "a change of the keys of v{number} takes {taken:?}"
+                ))
+            }
             Ok(()) => drop(life.note(number, |shadow, _| shadow.keys = vec![after])),
             Err(_) if life.has_trouble() || !is_open(&life, number) => {}
             Err(error) => violation(&format!("the keys of v{number} cannot be changed: {error}")),
@@ -193,7 +199,21 @@ impl Guest<'_> {
     fn excuse(&self, kind: &str, error: &VolumeError) {
         // The saver and the filler refuse a write whose chunk has a block that only a detached copy may have.
         let awaits_copy = matches!(error, VolumeError::NotServed { reason, .. } if reason.contains("a detached copy may have them"));
-        let is_damaged = (awaits_copy || matches!(error, VolumeError::Damaged { .. }))
+        // A clone without checksums cannot take a chunk that has a damaged block.
+        let lacks_checksums = matches!(error, VolumeError::OriginLost { reason, .. } if reason.contains("only a clone with checksums"));
+        // A disk with large sectors reads one to write a part of it.
+        let is_partial = matches!(
+            error,
+            VolumeError::Device {
+                operation: "read",
+                ..
+            }
+        ) && kind != "a read"
+            && self.life.plan.alignment_bytes > SECTOR as usize;
+        let is_damaged = (awaits_copy
+            || lacks_checksums
+            || is_partial
+            || matches!(error, VolumeError::Damaged { .. }))
             && self.life.auditor.has_just_refused();
         let may_fail = is_damaged
             || self.life.may_be_not_ready(self.volume, error)

@@ -11,6 +11,7 @@ use block::SECTOR_BYTES;
 use block::simulation::{SimDevice, SimWorld};
 use damage::{Auditor, Ledger};
 use volume_manager::config::SnapshotState;
+use volume_manager::page_store::ReplicaHealth;
 use volume_manager::pool::{devices, thin};
 use volume_manager::{DeviceSource, Pool, Volume, VolumeError};
 
@@ -229,20 +230,26 @@ impl Life {
         })
     }
 
-    /// Whether so many disks with keys of the volume are busy with bad sectors that the others are no majority.
-    pub fn has_busy_keys(&self, volume: &Volume<SimDevice>) -> bool {
-        let keys = &volume.record().keys;
-        let busy = keys
+    /// Whether each majority of the current copies of a volume's keys needs a disk that is busy with a bad sector.
+    pub async fn has_busy_keys(&self, volume: &Volume<SimDevice>) -> bool {
+        let Ok(region) = volume.private_region() else {
+            return false;
+        };
+        let copies = region.health().await;
+        let current = copies
             .iter()
-            .filter(|it| self.auditor.is_busy_device(it.extent.device));
-        2 * busy.count() >= keys.len()
+            .filter(|it| it.health == ReplicaHealth::Current);
+        let (busy, free): (Vec<_>, Vec<_>) = current
+            .filter_map(|it| it.device)
+            .partition(|device| self.auditor.is_busy_device(*device));
+        !busy.is_empty() && 2 * free.len() <= copies.len()
     }
 
     /// Whether a bad sector explains this NOT READY. A busy disk also holds up what requests wait for, such as a slab's table.
     pub fn may_be_not_ready(&self, volume: &Volume<SimDevice>, error: &VolumeError) -> bool {
         let is_not_served = matches!(error, VolumeError::NotServed { .. });
         (error.is_outage() || is_not_served) && self.uses_busy_disk(volume)
-            || error.is_outage() && self.auditor.has_just_met_new_copy()
+            || error.is_outage() && self.auditor.has_just_raced()
     }
 
     /// Whether a snapshot store may have damage that only its own checksums notice. It then gives a snapshot up.

@@ -234,7 +234,7 @@ impl<D: BlockDevice> Mirror<D> {
         let has_one = !(layout.readable_in(range) - readable).is_empty()
             || self.layout().is_ok_and(is_attached_since);
         if has_one {
-            probes::show(self, range, RangeVerdict::NewCopy);
+            probes::show(self, range, RangeVerdict::Raced);
         }
         has_one
     }

@@ -30,8 +30,8 @@ pub enum RangeVerdict {
     Counted(Uuid),
     /// A write was refused, because too many checksums are not stored.
     Crowded,
-    /// No copy that was asked is intact, but another one has become readable meanwhile. A request gets NOT READY.
-    NewCopy,
+    /// While damage was read, another copy has become readable, or the checksums were turned off. A request gets NOT READY.
+    Raced,
 }
 
 /// A verdict, while its range is still locked.

@@ -174,6 +174,9 @@ impl<D: BlockDevice> Mirror<D> {
         self.repair_damage(layout, tracker, table, &damage, &found)
             .await;
         if !found.unreadable.is_empty() && (found.is_unanswered || !table.is_active()) {
+            if !found.is_unanswered {
+                probes::show(self, &found.range, RangeVerdict::Raced);
+            }
             return Err(self.unanswered());
         }
         // The judge calls no unused block damaged, but its reader cannot get it.

@@ -222,7 +222,7 @@ impl Audit {
         let is_unanswered = error.is_outage()
             && (self.stage.is_troubled()
                 || self.auditor.has_busy_disk()
-                || self.auditor.has_just_met_new_copy());
+                || self.auditor.has_just_raced());
         (is_refusal || is_unanswered) && self.auditor.ledger().was_hit(volume.uuid(), &bytes)
     }
 }
