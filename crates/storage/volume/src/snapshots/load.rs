@@ -279,8 +279,8 @@ impl<D: BlockDevice> Store<D> {
 
     /// Keeps a damaged block from hiding a torn save. Such a block keeps the rest of its slot from being verified.
     ///
-    /// If the volume still has that block, the slot can be verified with it. Otherwise only those blocks are certain that the slot
-    /// and the volume share, and the others are marked as damaged.
+    /// If the volume still has that block, the slot can be verified with it. Otherwise a block is certain only if the slot and
+    /// the volume agree on it. The others are marked as damaged.
     async fn mark_unproven_blocks(
         &self,
         owner: &Snapshots<impl Layer, D>,
@@ -292,6 +292,10 @@ impl<D: BlockDevice> Store<D> {
             return Ok(());
         }
         let mut saved = self.salvage_slots(entry.slot..entry.slot + 1).await?;
+        if saved.may_return {
+            // A mark is permanent, and the absent copy may have the whole slot intact.
+            return Ok(());
+        }
         let present = self.old_content(owner, entry.chunk).await?.data;
         let within = |bytes: &Range<u64>| bytes.start as usize..bytes.end as usize;
         for bytes in saved.damaged.iter().map(within) {
