@@ -204,16 +204,20 @@ async fn past_outages<T, E>(
     }
 }
 
-/// Reads the first `sectors` used sectors. Blocks that the pool refuses are filled with [`REFUSED`]. A fault may cost the aligned
-/// `unit` of sectors that it has hit.
+/// Reads the first `sectors` used sectors. Blocks that the pool refuses are filled with [`REFUSED`]. Where it may hide a torn
+/// save, a fault may cost its whole chunk, which has `chunk_sectors`.
 async fn read_around_damage<E>(
     life: &Life,
     sectors: u64,
-    unit: u64,
+    chunk_sectors: u64,
     read: impl AsyncFn(Range<u64>) -> Result<Bytes, E>,
     is_refusal: impl Fn(&E) -> bool,
 ) -> Result<Bytes, E> {
     let was_hit = |sector: u64| {
+        let unit = match life.auditor.ledger().has_given_up_saved_data {
+            true => chunk_sectors,
+            false => 8,
+        };
         let into_unit = (life.plan.first_sector + sector) % unit;
         (sector.saturating_sub(into_unit)..sector + unit - into_unit)
             .step_by(8)
@@ -300,7 +304,6 @@ pub async fn snapshot(life: &Life, number: u32, name: &str) {
     };
     let store = life.pool.store_of(&volume, StoreKind::Snapshots);
     let slot_bytes = store.and_then(|it| Some(it.record().store.as_ref()?.chunk_bytes));
-    let slot_bytes = slot_bytes.filter(|_| life.auditor.ledger().has_given_up_saved_data);
     let data = read_around_damage(
         life,
         (record.size_bytes - life.bytes_at(0)) / SECTOR,
