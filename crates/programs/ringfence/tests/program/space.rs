@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use serde_json::{Value, json};
 
 use crate::common::{Daemon, await_events, events, text, wait_for, wait_until};
-use crate::snapshots::{MIB, connect, fill, lun, past_space_warning};
+use crate::snapshots::{MIB, connect, fill, lun};
 use crate::tenants::run;
 
 fn pool(sizes: &[&str]) -> Daemon {
@@ -61,7 +61,12 @@ fn write(daemon: &Daemon, volume: &str, mib: usize) {
     run(daemon, &format!("grant {volume} * rw"));
     let mut guest = connect(daemon, "guest");
     for piece in 0..mib as u64 {
-        past_space_warning(|| guest.write(lun(0), piece << 11, vec![1; MIB].into(), 512, false));
+        // The threshold is reported to the guest once, in place of a write.
+        wait_until("a write", || {
+            guest
+                .write(lun(0), piece << 11, vec![1; MIB].into(), 512, false)
+                .is_ok()
+        });
     }
     guest.logout().unwrap();
 }
