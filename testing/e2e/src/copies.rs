@@ -99,7 +99,8 @@ impl Copies {
             !self.receiver.wait()?.success(),
             "a truncated image was received"
         );
-        server.cli_finish(&["job", "rate", "clone", "auto"])?;
+        // Without a rate, the job would yield to the guest. On an emulated LUN, it then takes minutes.
+        server.cli_finish(&["job", "rate", "clone", "1G"])?;
         wait_for(
             "the clone to be filled, the rollback to end and the transfer to be undone",
             PATIENCE,
