@@ -106,6 +106,24 @@ fn a_volume_leaves_room_for_a_later_one_that_names_its_device() {
     assert_eq!(run(&new, "volume show second")["keys"]["of"], 3);
 }
 
+#[test]
+fn a_restore_that_fails_at_its_end_says_that_settings_remain() {
+    let old = with_devices(&[("d1", "64M")]);
+    run(&old, "volume create a --size 4M");
+    run(&old, "job limit 7");
+    let mut backup = backup_of(&old);
+    let schedule = |n| json!({"name": format!("s{n}"), "volumes": ["a"], "every": "1h", "keep": 1});
+    let too_many = 0..1000;
+    backup["schedules"] = too_many.map(schedule).collect();
+    let new = with_devices(&[("d1", "64M")]);
+    let file = new.path("pool.json");
+    std::fs::write(&file, backup.to_string()).unwrap();
+    let error = new.fails(6, &["pool", "restore", text(&file), "--yes"]);
+    assert!(error.contains("may keep the backup's settings"), "{error}");
+    assert_eq!(run(&new, "volume list"), json!([]));
+    assert_eq!(backup_of(&new)["job_limit"], 7);
+}
+
 /// No `volume create` gives these layouts: three columns on two devices, and five copies.
 #[test]
 fn layouts_that_only_a_history_gives_are_restored() {

@@ -227,6 +227,7 @@ impl BackupOps {
             .map(SpaceSettings::of)
             .unwrap_or_default();
         let turns_encryption_on = backup.require_encryption && !self.encryption.is_required()?;
+        let mut has_reached_settings = false;
         let mut make = || -> Result<(), Failure> {
             // First put the backup's refused certificates on this pool's list of refused certificates, so that a stolen
             // certificate never gives access to a restored volume.
@@ -258,6 +259,7 @@ impl BackupOps {
                         .set_registrants(&mailbox.name, registrants, operator)?;
                 }
             }
+            has_reached_settings = true;
             if let Some(after) = &backup.repair_after {
                 self.whole_pool.set_repair_after(after, operator)?;
             }
@@ -310,6 +312,7 @@ impl BackupOps {
             false => Ok(()),
         });
         Err(match gone {
+            Ok(()) if has_reached_settings => failure.about("no volume is restored, but the pool may keep the backup's settings and aliases"),
             Ok(()) => failure.about("nothing is restored"),
             Err(left) => Failure::failed(format!(
                 "the backup is only partly restored: {failure}; and the restored part could not be removed: {left}"
