@@ -378,7 +378,7 @@ impl ActiveServer {
                 self.open_address(&address)
             };
             if let Err(failure) = opened.and_then(|()| self.open_nvme(&address)) {
-                tracing::warn!(address = %address.address, %failure, "a pool address could not be renewed");
+                tracing::warn!(address = %address.address, %failure, "a pool address could not be opened");
                 problems.push(failure.to_string());
             } else {
                 doubted.remove(&ip);
