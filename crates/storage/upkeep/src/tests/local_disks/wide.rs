@@ -142,21 +142,22 @@ impl Database {
         )
     }
 
-    /// Whether both copies have the same data in all blocks that the guest writes. It is always true for a thin volume, whose
-    /// data is in slabs and is not compared here.
+    /// Whether both copies of a thick volume have the same data in all blocks that the guest writes.
     fn has_equal_copies(&self, server: &Server) -> bool {
         let block = |plex, place| {
             let ((disk, at), mut block) = (self.place(server, plex, place), [0; 4096]);
             self.site.net.world.peek(disk, at, &mut block);
             block
         };
-        self.kind == Kind::Thin || (0..PLACES).all(|place| block(0, place) == block(1, place))
+        (0..PLACES).all(|place| block(0, place) == block(1, place))
     }
 
     /// Ends all daemons, and checks that `computer` alone has every acknowledged write and its checksum.
     async fn assert_complete_on(&self, computer: char) {
         let server = self.site.until("the resync has ended", is_protected).await;
-        assert!(self.has_equal_copies(&server), "{:?}", self.kind);
+        if self.kind != Kind::Thin {
+            assert!(self.has_equal_copies(&server), "{:?}", self.kind);
+        }
         server.pool.close().await.unwrap();
         self.site
             .net
