@@ -17,19 +17,20 @@ use crate::vm::guest::{Guest, GuestDisk};
 use crate::vm::network::{Network, Seat};
 use tools::guest_image::Image;
 
-/// Name, options of `volume create`, and whether its writes are answered when they are on the medium. The device of the cached
-/// one is its own: a flush of another volume on it would help it.
-const VOLUMES: [(&str, &[&str], bool); 6] = [
+/// Name, options of `volume create`, and whether its writes are answered when they are on the medium. The cached volume has its
+/// own file in the page cache, because another volume's flush would make its writes durable.
+const VOLUMES: [(&str, &[&str], bool); 7] = [
     ("file", &["--on", "d1"], true),
     ("disk", &["--on", "d2"], true),
     ("direct", &["--on", "d4", "--checksums"], true),
     ("fua", &["--on", "d5", "--checksums"], true),
+    ("direct-file", &["--on", "d6", "--checksums"], true),
     ("mirror", &["--on", "d1,d2", "--mirrors", "2"], true),
     ("cached", &["--on", "d3", "--writes", "cached"], false),
 ];
 const VOLUME_MIB: u64 = 8;
-/// The disk with a file system for state, `d1` and `d3`, and those that are `d2`, `d4` and `d5`. The last one has FUA.
-const DISKS_MIB: [u64; 4] = [400, 128, 128, 128];
+/// The disks: a file system with the state, `d1` and `d3`; `d2`; `d4`; a file system with `d6`; and `d5`, which has FUA.
+const DISKS_MIB: [u64; 5] = [400, 128, 128, 200, 128];
 const TARGET: &str = "iqn.2026-11.dev.ringfence:storage";
 const KEY: u64 = 0x0c07;
 /// How long the clients write.
@@ -79,12 +80,12 @@ struct Computer {
 impl Computer {
     fn story(&self, seed: u64) -> Result<String> {
         let mut guest = self.boot("first")?;
-        guest.ok("mke2fs -q -t ext4 /dev/vdc")?;
+        guest.ok("mke2fs -q -t ext4 /dev/vdc && mke2fs -q -t ext4 /dev/vdf")?;
         self.serve(&mut guest)?;
         guest.ok(&format!(
-            "set -e; {CLI} device add d1 /srv/d1.img --size 120M; {CLI} device add d2 /dev/vdd; \
-             {CLI} device add d3 /srv/d3.img --size 120M; {CLI} device add d4 /dev/vde --direct; \
-             {CLI} device add d5 /dev/sda --direct"
+            "set -e; {CLI} device add d1 /srv/d1.img --size 120M --page-cache; {CLI} device add d2 /dev/vdd --page-cache; \
+             {CLI} device add d3 /srv/d3.img --size 120M --page-cache; {CLI} device add d4 /dev/vde --direct; \
+             {CLI} device add d5 /dev/sda --direct; {CLI} device add d6 /mnt/d6.img --size 120M --direct"
         ))?;
         let mut clients = Vec::new();
         for (index, (name, options, _)) in VOLUMES.into_iter().enumerate() {
@@ -187,7 +188,7 @@ impl Computer {
     fn serve(&self, guest: &mut Guest) -> Result<()> {
         let portal = self.portal()?;
         guest.ok(&format!(
-            "mkdir -p /srv && mount /dev/vdc /srv && \
+            "mkdir -p /srv && mount /dev/vdc /srv && mount /dev/vdf /mnt && \
              (setsid ringfence serve --state /srv/state --portal {portal} --target-name {TARGET} > /run/daemon.log 2>&1 &)"
         ))?;
         guest.wait_until(&format!("{CLI} status"), 20, "cat /run/daemon.log")
