@@ -4,6 +4,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
+use std::time::Duration;
 
 use block::SECTOR_BYTES;
 use uuid::Uuid;
@@ -83,8 +84,10 @@ pub struct Ledger {
     /// The blocks that no current copy could read while they were in the window. They got no checksum.
     pub(crate) without_checksum: BTreeSet<Address>,
     pub(crate) has_refused: bool,
-    /// Whether blocks of a snapshot store were marked as lost because their save may be torn.
-    pub has_given_up_saved_data: bool,
+    /// The volumes that have lost more of a saved chunk than a fault has hit, each with the size of that chunk.
+    pub(crate) lost_chunk_bytes: BTreeMap<Uuid, u32>,
+    /// When the last disk will have reported the bad sectors that it was asked for. A kill does not empty a disk's queue.
+    pub busy_until: Duration,
     /// Whether a write was refused because too many checksums were not stored, in this life or an earlier one.
     pub was_ever_crowded: bool,
     /// It is emptied whenever a wound is exposed.

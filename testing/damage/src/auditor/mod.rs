@@ -1,5 +1,6 @@
 //! Follows the requests of the disks and the verdicts of the pool, for one world.
 
+mod lost_chunks;
 mod strike;
 mod verdicts;
 mod window;
@@ -343,6 +344,8 @@ impl Auditor {
                 let mut all = self.busy_until.borrow_mut();
                 let until = all.entry(request.disk).or_default();
                 *until = self.world.time().max(*until) + delay;
+                let mut ledger = self.ledger.borrow_mut();
+                ledger.busy_until = ledger.busy_until.max(*until);
                 self.busy_time.update(|time| time + delay);
             }
         }
@@ -363,15 +366,18 @@ impl Auditor {
     fn note_given_up(&self, target: &Target, request: &Request<'_>, spot: Spot) {
         if let Access::Write(data) = request.access
             && is_snapshot_store(&target.record)
+            && let Some(store) = &target.record.store
             && data.chunks(BLOCK as usize).all(is_mark)
             && !is_mark(&self.held(spot))
         {
-            self.ledger.borrow_mut().has_given_up_saved_data = true;
+            let chunk_bytes = &mut self.ledger.borrow_mut().lost_chunk_bytes;
+            chunk_bytes.insert(store.owner, store.chunk_bytes);
         }
     }
 
     /// Only a later change of the window exposes a mark. The pool must not write one where it cannot keep it damaged.
     fn follow_mark(&self, record: &VolumeRecord, at: u64, data: &[u8]) {
+        self.note_inherited_losses();
         let mut ledger = self.ledger.borrow_mut();
         let wounds = ledger.wounds.entry((record.uuid, at)).or_default();
         if wounds.iter().all(|wound| wound.cause != Cause::Mark) {

@@ -56,9 +56,10 @@ impl Auditor {
             }
         };
         for at in range.clone().step_by(BLOCK as usize) {
-            // A bad sector stays on its disk when the volume that it has hit gives the space up.
+            // A bad sector stays on its disk when the volume that it has hit gives the space up. A volume that was deleted during
+            // the read has no readable plexes any more.
             let has_bad_sector = (seen.record.plexes.iter())
-                .filter(|it| plexes.contains(&it.uuid))
+                .filter(|it| plexes.is_empty() || plexes.contains(&it.uuid))
                 .filter_map(|it| self.data_spot(it, at))
                 .any(|it| self.is_unreadable(it) || self.was_damaged_within(it, LONGEST_REPAIR));
             if self.ledger.borrow().at((seen.record.uuid, at)).is_empty() && !has_bad_sector {

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use block::simulation::{SimDevice, SimWorld};
 use bytes::Bytes;
-use volume_manager::config::StoreKind;
 use volume_manager::pool::check::PoolCheck;
 use volume_manager::pool::snapshots;
 use volume_manager::volume::SnapshotReadError;
@@ -160,7 +159,9 @@ pub async fn data(life: &Life) {
                 let read = async || guest.data_of(&part).await;
                 past_outages(life, read, |error| life.may_be_not_ready(&volume, error)).await
             };
-            let data = read_around_damage(life, sectors.end, 8, read, is_damage).await;
+            let lost_chunk_bytes = || life.auditor.chunk_lost_by_volume(&volume.record());
+            let data =
+                read_around_damage(life, sectors.end, lost_chunk_bytes, read, is_damage).await;
             if data.is_err() && life.may_lose_origin(&volume) {
                 life.give_up(number);
                 return Ok(());
@@ -204,20 +205,17 @@ async fn past_outages<T, E>(
     }
 }
 
-/// Reads the first `sectors` used sectors. Blocks that the pool refuses are filled with [`REFUSED`]. Where it may hide a torn
-/// save, a fault may cost its whole chunk, which has `chunk_sectors`.
+/// Reads the first `sectors` used sectors. Blocks that the pool refuses are filled with [`REFUSED`]. A fault may cost its block, or
+/// the whole chunk around it if `lost_chunk_bytes` gives the size of one.
 async fn read_around_damage<E>(
     life: &Life,
     sectors: u64,
-    chunk_sectors: u64,
+    lost_chunk_bytes: impl Fn() -> Option<u32>,
     read: impl AsyncFn(Range<u64>) -> Result<Bytes, E>,
     is_refusal: impl Fn(&E) -> bool,
 ) -> Result<Bytes, E> {
     let was_hit = |sector: u64| {
-        let unit = match life.auditor.ledger().has_given_up_saved_data {
-            true => chunk_sectors,
-            false => 8,
-        };
+        let unit = lost_chunk_bytes().map_or(8, |bytes| u64::from(bytes) / SECTOR);
         let into_unit = (life.plan.first_sector + sector) % unit;
         (sector.saturating_sub(into_unit)..sector + unit - into_unit)
             .step_by(8)
@@ -302,12 +300,11 @@ pub async fn snapshot(life: &Life, number: u32, name: &str) {
         matches!(error, SnapshotReadError::FailsChecksum { .. })
             && (life.auditor.has_just_refused() || life.auditor.ledger().has_saved_mark())
     };
-    let store = life.pool.store_of(&volume, StoreKind::Snapshots);
-    let slot_bytes = store.and_then(|it| Some(it.record().store.as_ref()?.chunk_bytes));
+    let lost_chunk_bytes = || life.auditor.chunk_lost_by_snapshots(&volume.record());
     let data = read_around_damage(
         life,
         (record.size_bytes - life.bytes_at(0)) / SECTOR,
-        slot_bytes.map_or(8, |it| u64::from(it) / SECTOR),
+        lost_chunk_bytes,
         read,
         is_damage,
     )

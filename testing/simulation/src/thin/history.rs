@@ -3,8 +3,9 @@
 use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
 use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
-use block::simulation::{Effect, Fault, Image, Operations, SimDevice, SimWorld, Stop, Task, spawn};
+use block::simulation::{Effect, Fault, Image, Operations, SimWorld, Stop, Task, spawn};
 use damage::{Auditor, Ledger, Watching};
 use futures_lite::future::or;
 use random::Random;
@@ -13,7 +14,7 @@ use volume_manager::label::Areas;
 use volume_manager::pool::thin::{self, ThinSizes};
 use volume_manager::pool::{SmallLogs, capacity, devices, servers};
 use volume_manager::volume::checksums::probes::break_rule;
-use volume_manager::{CreateVolume, DeviceSource, Pool};
+use volume_manager::{CreateVolume, Pool};
 
 use super::life::{Life, Model, SECTOR, must, source, sources};
 use super::plan::{Hardship, Plan, Plant};
@@ -101,7 +102,6 @@ pub fn run_plan(
 async fn open(
     history: &Rc<History>,
     world: &SimWorld,
-    devices: Vec<DeviceSource<SimDevice>>,
     (model, ledger): (Model, Ledger),
 ) -> (Rc<Life>, Watching) {
     let stage = Rc::new(Stage {
@@ -110,12 +110,17 @@ async fn open(
         failed_disk: Cell::new(model.failed_disk),
         is_calm: Cell::new(false),
     });
+    let busy_until = ledger.busy_until;
     let auditor = Auditor::new(world, stage.clone(), history.plan.faults, ledger);
     let watching = auditor.watch();
-    let pool = Arc::new(must(
-        "the opening",
-        Pool::open(devices, boot_id(1), world.clock()).await,
-    ));
+    let pool = loop {
+        let has_busy_disk = world.time() < busy_until;
+        match Pool::open(sources(world), boot_id(1), world.clock()).await {
+            // A disk still works on the reads of the killed process. The daemon exits, and systemd starts it again.
+            Err(_) if has_busy_disk => world.clock().sleep(Duration::from_secs(3)).await,
+            opened => break Arc::new(must("the opening", opened)),
+        }
+    };
     stage.pool.get_or_init(|| pool.clone());
     auditor.note_opening();
     thin::set_sizes(
@@ -141,7 +146,7 @@ async fn open(
 
 async fn first_life(history: &Rc<History>, world: &SimWorld) -> Crash {
     let plan = history.plan;
-    let (life, _watching) = open(history, world, Vec::new(), Default::default()).await;
+    let (life, _watching) = open(history, world, Default::default()).await;
     for disk in 0..plan.disks {
         world.add(DISK_BYTES, plan.alignment_bytes);
         world.swap(disk, POISONED.clone());
@@ -405,7 +410,7 @@ impl Crash {
             check::offline(&world);
         }
         let result = world.run(Box::pin(async {
-            let (life, _watching) = open(&history, &world, sources(&world), (model, ledger)).await;
+            let (life, _watching) = open(&history, &world, (model, ledger)).await;
             if history.plan.faults.is_some() {
                 (0..life.chance(0..3)).for_each(|_| life.auditor.rot());
             }
