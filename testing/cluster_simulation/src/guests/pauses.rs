@@ -270,7 +270,14 @@ async fn fence_while_opening(world: Rc<World>) -> Result<()> {
         Writer::start(&world, "other", "v98").await?,
         Writer::start(&world, "other2", "v99").await?,
     ];
-    site.command("domain create web --volumes v98,v99").await?;
+    for line in [
+        "domain create web --volumes v98,v99",
+        "domain create idle --volumes v0",
+        "domain member add idle one --initiator iqn.x:idle",
+        "grant v97 domain:idle rw",
+    ] {
+        site.command(line).await?;
+    }
     for (member, writers) in [("victim", &victims), ("other", &others)] {
         let [first, second] = writers.each_ref().map(|it| it.guest.initiator_name());
         site.command(&format!(
@@ -289,10 +296,14 @@ async fn fence_while_opening(world: Rc<World>) -> Result<()> {
         sleep(LOGIN_INTERVAL).await;
     }
     new.command("fence web victim").await?;
+    // `revoke` begins with this question. It must not miss a volume that is not open.
+    let grants = new.request(json!({"op": "grants-to", "initiator": "iqn.x:idle"}));
+    let grants = grants.await?.to_string();
+    ensure!(grants.contains("v97"), "a grant is missing: {grants}");
     let health = new.request(json!({"op": "health"})).await?.to_string();
     ensure!(
         health.contains("volumes-opening"),
-        "the fence has waited for all volumes: {health}"
+        "the fence or the list of grants has waited for all volumes: {health}"
     );
     for round in 0..2 {
         for (victim, other) in victims.iter().zip(&others) {

@@ -76,6 +76,7 @@ impl Operations {
             Request::Warnings(it) => self.wait_for_volumes(&it.request, operator),
             Request::Grant(_)
             | Request::GrantRemove(_)
+            | Request::GrantsTo(_)
             | Request::SessionList(_)
             | Request::SessionDrop(_)
             | Request::Quorum(_)
