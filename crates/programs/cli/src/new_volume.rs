@@ -98,7 +98,7 @@ pub struct NewVolumeArgs {
     /// How it is laid out.
     #[command(flatten)]
     pub shape: ShapeArgs,
-    /// If a device, a server or the witness is down, create it with fewer copies. It gets the others automatically later
+    /// If a device or a server is down, create it with fewer copies. It gets the others automatically later
     #[arg(long)]
     pub allow_degraded: bool,
     /// Whether it is thin.

@@ -210,6 +210,39 @@ fn deleted_volumes_return_with_their_settings_beside_the_others() {
 }
 
 #[test]
+fn a_volume_is_restored_with_its_settings_while_a_disk_is_down() {
+    let daemon = Daemon::start();
+    for device in ["d1", "d2", "d3"] {
+        daemon.add_device(device, "128M");
+    }
+    let directory = daemon.path("images");
+    std::fs::create_dir(&directory).unwrap();
+    let run = |line: &str| crate::https::run(&daemon, &line.replace("DIR", text(&directory)));
+    run("volume create data --size 4M --copies 3");
+    run("pool backup DIR/pool.json");
+    run("snapshot create data@monday");
+    run("snapshot send data@monday DIR");
+    run("volume delete data --snapshots --yes");
+    daemon.fail_device("d3");
+
+    let (images, file) = (text(&directory), directory.join("pool.json"));
+    let restore = [
+        "snapshot",
+        "restore",
+        "data",
+        images,
+        "--settings",
+        text(&file),
+    ];
+    let refusal = String::from_utf8(daemon.run(&restore).stderr).unwrap();
+    assert!(refusal.contains("use --allow-degraded"), "{refusal}");
+    let output = daemon.run(&[&restore[..], &["--allow-degraded"]].concat());
+    assert!(output.status.success(), "{output:?}");
+    let restored = run("volume show data");
+    assert_eq!([&restored["mirrors"], &restored["missing_copies"]], [3, 1]);
+}
+
+#[test]
 fn nothing_is_made_when_not_all_can_be() {
     let old = Daemon::start();
     old.add_device("d1", "128M");

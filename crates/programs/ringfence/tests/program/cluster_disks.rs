@@ -142,3 +142,17 @@ fn a_mistake_changes_nothing_and_a_failure_is_repeated() {
     );
     assert!(fails(&daemon, 6, "cluster web --guest a=iqn.x:other").contains("other initiators"));
 }
+
+#[test]
+fn the_advice_for_a_disk_that_is_down_works() {
+    let daemon = pool();
+    daemon.add_device("d2", "512M");
+    daemon.add_device("d3", "512M");
+    daemon.fail_device("d3");
+    let line = format!("cluster web --for sbd --disk data=4M --copies 3 {GUESTS}");
+    let refusal = String::from_utf8(daemon.run(&Vec::from_iter(line.split(' '))).stderr).unwrap();
+    assert!(refusal.contains("bring back the device"), "{refusal}");
+    assert!(!refusal.contains("--allow-degraded"), "{refusal}");
+    run(&daemon, "device online d3");
+    run(&daemon, &line);
+}

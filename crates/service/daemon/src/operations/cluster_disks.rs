@@ -13,6 +13,7 @@ use api::names::{Grantee, initiator_name, object_name};
 use api::protocol::{Command, Handler, NoFrames, QuorumLocation, Reply, Shape};
 
 use super::Operations;
+use super::volume::OR_ALLOW_DEGRADED;
 
 /// The keys of the two volume labels. They hold the name of the cluster, and the cluster software.
 const CLUSTER: &str = "ringfence/cluster";
@@ -239,7 +240,11 @@ impl Setup<'_> {
                 provider_limits: None,
                 uuid: None,
             });
-            created.map_err(|failure| failure.about(&format!("disk {name}")))?;
+            created.map_err(|failure| Failure {
+                // This command has no such option.
+                advice: (failure.advice.as_ref()).map(|it| it.replace(OR_ALLOW_DEGRADED, "")),
+                ..failure.about(&format!("disk {name}"))
+            })?;
         }
         Ok(())
     }

@@ -48,6 +48,10 @@ use crate::operations::context::Context;
 use crate::serving::Serving;
 use crate::threads::Threads;
 
+/// The end of the advice for a volume that lacks a device.
+pub(super) const OR_ALLOW_DEGRADED: &str =
+    ", or use --allow-degraded: the volume then gets its missing copies later";
+
 /// Where the data of a new volume comes from.
 pub(super) enum Content {
     Zeroes,
@@ -376,7 +380,7 @@ impl VolumeOps {
         request.size_bytes = request.size_bytes.max(4096);
         let pool = Arc::clone(&self.pool);
         match self.threads.run(move || async move { pool.volumes_fit(vec![request]).await.is_ok() }) {
-            Ok(true) => failure.advise("bring back the device or server that is down ('ringfence device list'), or use --allow-degraded: the volume then gets its missing copies later"),
+            Ok(true) => failure.advise(format!("bring back the device or server that is down ('ringfence device list'){OR_ALLOW_DEGRADED}")),
             _ => failure,
         }
     }

@@ -33,7 +33,7 @@ commands! { $
         /// Its layout.
         #[serde(default)]
         shape: Shape,
-        /// Create it with fewer copies if a device, a server or the witness is down. It gets the others automatically later.
+        /// Create it with fewer copies if a device or a server is down. It gets the others automatically later.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         allow_degraded: bool,
         /// Whether it takes space only for the chunks that are written. By default a volume is thick, and a clone is like its

@@ -366,7 +366,11 @@ pub(super) fn run(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
     let new = args.new.request(String::new(), 0, 512);
     let mut settings = Vec::new();
     if let Some((backup, file)) = backup.as_ref().zip(args.settings.as_deref()) {
-        if new != NewVolumeArgs::default().request(String::new(), 0, 512) {
+        let no_settings = NewVolumeArgs {
+            allow_degraded: new.allow_degraded,
+            ..NewVolumeArgs::default()
+        };
+        if new != no_settings.request(String::new(), 0, 512) {
             return Err(Failure::usage(
                 "--settings takes the place of the options for a new volume",
             )
@@ -381,7 +385,7 @@ pub(super) fn run(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
         .iter()
         .enumerate()
         .try_for_each(|(number, plan)| {
-            let saved = settings.get(number).map(Settings::request);
+            let saved = settings.get(number).map(|it| it.request(new.allow_degraded));
             carry_out(context, plan, saved.as_ref().unwrap_or(&new), args.keep_snapshots)
         })
         .map_err(|failure| match has_steps {

@@ -63,7 +63,7 @@ impl<'a> Settings<'a> {
     }
 
     /// The volume without its grants.
-    pub(super) fn request(&self) -> VolumeCreate {
+    pub(super) fn request(&self, allow_degraded: bool) -> VolumeCreate {
         // A backup leaves `checksums` out if they are off, or if they follow from the period of verification.
         let period = self.saved.verify_every.as_deref().map(verify_period);
         let is_verified_mirror =
@@ -72,6 +72,7 @@ impl<'a> Settings<'a> {
         labels.insert(RESTORING.to_owned(), RESTORING_ALONE.to_owned());
         VolumeCreate {
             labels,
+            allow_degraded: allow_degraded || self.saved.allow_degraded,
             grants: Default::default(),
             prefix_grants: Default::default(),
             checksums: Some(self.saved.checksums.unwrap_or(is_verified_mirror)),
