@@ -131,6 +131,8 @@ fn a_schedule_keeps_its_local_time_through_a_restart_and_a_backup() {
         assert_eq!(all[1]["name"], "log-1mo");
     };
     check(&daemon);
+    let since = daemon.run(&["events", "--since", "2020-01-01", "--kind", "schedule-set"]);
+    assert!(String::from_utf8_lossy(&since.stdout).contains("every 1d at 02:00 Asia/Kolkata"));
     daemon.kill();
     daemon.restart(&["--portal", "127.0.0.1:0"]);
     check(&daemon);
@@ -151,8 +153,6 @@ fn a_schedule_keeps_its_local_time_through_a_restart_and_a_backup() {
         run(&daemon, "snapshot schedule")[0]["calendar"],
         Value::Null
     );
-    let since = daemon.run(&["events", "--since", "2020-01-01", "--kind", "schedule-set"]);
-    assert!(String::from_utf8_lossy(&since.stdout).contains("every 1d at 02:00 Asia/Kolkata"));
 }
 
 #[test]

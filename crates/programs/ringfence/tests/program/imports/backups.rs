@@ -311,6 +311,8 @@ fn a_schedule_keeps_what_is_held_and_what_the_next_increment_needs() {
         daemon.json(&["snapshot", "hold", &full[3]])[0]["held"],
         true
     );
+    // The event is written after the reply, so the kill could lose it.
+    await_events(&daemon, "snapshot-held", 1);
     daemon.kill();
     daemon.restart(&PORTAL);
     // The old snapshots are these, once the schedule has deleted all that it may.
@@ -349,7 +351,6 @@ fn a_schedule_keeps_what_is_held_and_what_the_next_increment_needs() {
     let release = advice.split_once(": ringfence ").unwrap().1;
     daemon.json(&Vec::from_iter(release.split(' ')));
     keeps(&[]);
-    await_events(&daemon, "snapshot-held", 1);
     await_events(&daemon, "snapshot-released", 1);
 }
 
