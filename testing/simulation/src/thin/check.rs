@@ -205,8 +205,8 @@ async fn past_outages<T, E>(
     }
 }
 
-/// Reads the first `sectors` used sectors. Blocks that the pool refuses are filled with [`REFUSED`]. A fault may cost its block, or
-/// the whole chunk around it if `lost_chunk_bytes` gives the size of one.
+/// Reads the first `sectors` used sectors. Blocks that the pool refuses are filled with [`REFUSED`]. A fault may cost its block,
+/// or the whole chunk around it if `lost_chunk_bytes` gives the size of one.
 async fn read_around_damage<E>(
     life: &Life,
     sectors: u64,
