@@ -273,7 +273,12 @@ async fn lossy_first_link(world: Rc<World>) -> Result<()> {
             Ok(())
         })
         .await?;
-        blames_no_other(&world, "a").await
+        // The link to the witness is only checked now. Few of those checks get through, so the evidence comes and goes.
+        for _ in 0..10 {
+            blames_no_other(&world, "a").await?;
+            sleep(seconds(2)).await;
+        }
+        Ok(())
     };
     Sickness::Cable("a", percent)
         .alone(&world, world.site(), work)

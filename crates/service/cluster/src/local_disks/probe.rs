@@ -26,6 +26,8 @@ const DIRECTORY_EVERY: Duration = Duration::from_secs(5);
 /// A link that was abandoned because it lost packets is reported as lossy until it has had no trouble for this long. The
 /// connections try the link again before that time is over.
 const LOSSY_FOR: Duration = Duration::from_secs(90);
+/// For this long, a failed check of a link that still works is a sign that it loses packets.
+const UNRELIABLE_FOR: Duration = Duration::from_secs(20);
 /// A computer or link counts as down after this many checks in a row have failed. One failure may be a restart.
 const FAILURES: u32 = 2;
 
@@ -36,8 +38,10 @@ pub struct Found {
     failed: (u32, String),
     /// The number of consecutive failed checks of each link that an operator has named.
     links: BTreeMap<SocketAddr, u32>,
-    /// Since when each of those links has had no trouble.
+    /// Since when each link has had no trouble.
     well_since: BTreeMap<SocketAddr, Instant>,
+    /// When a check of each link last failed. If the links are not named, each check counts for all of them.
+    failed_at: BTreeMap<SocketAddr, Instant>,
     /// The links that have lost packets, and have not been free of trouble for [`LOSSY_FOR`] since.
     lossy: BTreeSet<SocketAddr>,
     /// The links that drop large packets. They count as down.
@@ -73,6 +77,9 @@ impl Found {
         if failures.is_some_and(|it| *it > 0) || seen.quality.has_trouble || seen.quality.is_lossy {
             *since = Instant::now();
         }
+        if *failures.unwrap_or(&self.failed.0) > 0 {
+            self.failed_at.insert(link, Instant::now());
+        }
         let is_lossy = seen.quality.is_lossy || seen.quality.is_failing;
         if is_lossy {
             self.lossy.insert(link);
@@ -85,6 +92,20 @@ impl Found {
             // Only named links are checked one by one. Connections must not move to a link that nothing has checked.
             well_for: failures.map_or(Duration::ZERO, |_| since.elapsed()),
         }
+    }
+
+    /// Whether `link` keeps losing packets, or the connections have left it for that reason.
+    fn loses_packets(&self, link: &SocketAddr, seen: LinkUse) -> bool {
+        seen.quality.is_lossy || self.lossy.contains(link) && !seen.is_in_use
+    }
+
+    /// Whether `link` shows the first signs of packet loss. Under heavy loss, most checks fail before they have a connection
+    /// whose packets could be counted. So a failed check is such a sign too, unless the link or its computer is down.
+    fn may_lose_packets(&self, link: &SocketAddr, seen: LinkUse) -> bool {
+        let is_up = self.unreachable().is_none() && self.link_works(link) != Some(false);
+        let failed_at = self.failed_at.get(link);
+        seen.quality.has_lost_lately
+            || is_up && failed_at.is_some_and(|it| it.elapsed() < UNRELIABLE_FOR)
     }
 
     /// Records the results of one check, and returns an event for each change.
@@ -333,6 +354,7 @@ impl Probes {
     /// The facts about each link of a computer, in the operator's order.
     fn link_facts(&self, peer: &Peer, found: &mut Found) -> Vec<link::Facts> {
         found.well_since.retain(|link, _| peer.links.contains(link));
+        found.failed_at.retain(|link, _| peer.links.contains(link));
         found.lossy.retain(|link| peer.links.contains(link));
         let facts_of = |link: &SocketAddr| found.facts_of(*link, self.links.link_use(peer, link));
         peer.links.iter().map(facts_of).collect()
@@ -361,23 +383,27 @@ impl Probes {
     /// One of the links of a computer, as an operator sees it.
     pub fn describe_link(&self, peer: &Peer, address: &SocketAddr, state: Reachability) -> Link {
         let seen = self.links.link_use(peer, address);
-        let found = self.found.lock();
-        let was_lossy = found
-            .get(&peer.name)
-            .is_some_and(|it| it.lossy.contains(address));
-        // A bad cable of this computer affects its links to all other computers, but one of those links is classed as lossy a
-        // little sooner. So if a link to another computer is already lossy, any recent loss on this link is reported too.
-        let is_suspect = seen.quality.has_lost_lately
-            && found
-                .iter()
-                .any(|(name, it)| *name != peer.name && !it.lossy.is_empty());
+        let found = self.of(&peer.name).unwrap_or_default();
+        // A bad cable of this computer affects its links to all other computers, but one of those links is classed as lossy
+        // sooner than the others. So if a link to another computer is reported, the first signs on this link are reported too.
+        let is_suspect = found.may_lose_packets(address, seen) && self.has_lossy_link_besides(peer);
         Link {
             address: *address,
             state,
             in_use: seen.is_in_use,
-            loses_packets: seen.quality.is_lossy || was_lossy && !seen.is_in_use || is_suspect,
+            loses_packets: found.loses_packets(address, seen) || is_suspect,
             slow: seen.quality.is_slow && seen.is_in_use && !peer.is_witness,
         }
+    }
+
+    /// Whether a link to another computer than `peer` loses packets.
+    fn has_lossy_link_besides(&self, peer: &Peer) -> bool {
+        let computers = self.links.roster().into_iter().flat_map(|it| it.computers);
+        computers.filter(|it| it.name != peer.name).any(|other| {
+            let found = self.of(&other.name).unwrap_or_default();
+            let mut links = other.links.iter();
+            links.any(|link| found.loses_packets(link, self.links.link_use(&other, link)))
+        })
     }
 
     /// Stops this server from serving if another server says that it was removed from the pool. A witness's claim does not count.
@@ -447,6 +473,25 @@ mod tests {
             let facts = found.facts_of(link, LinkUse::default());
             assert!(found.lossy.is_empty());
             assert_eq!(facts.well_for >= LOSSY_FOR, is_checked);
+        }
+    }
+
+    #[test]
+    fn a_failed_check_is_a_sign_of_loss_only_while_the_link_is_up() {
+        let (link, seen) = ("192.0.2.1:3264".parse().unwrap(), LinkUse::default());
+        for is_named in [true, false] {
+            let mut found = Found::default();
+            let signs = [0, 1, 0, 1, FAILURES, 0].map(|failures| {
+                match is_named {
+                    true => found.links = [(link, failures)].into(),
+                    false => found.failed.0 = failures,
+                }
+                found.facts_of(link, seen);
+                found.may_lose_packets(&link, seen)
+            });
+            assert_eq!(signs, [false, true, true, true, false, true]);
+            *found.failed_at.get_mut(&link).unwrap() -= UNRELIABLE_FOR;
+            assert!(!found.may_lose_packets(&link, seen));
         }
     }
 }
