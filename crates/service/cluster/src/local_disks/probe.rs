@@ -1,7 +1,7 @@
 //! Each computer checks its links to the others every second. It sends the roster with each check, so a change of the roster
 //! spreads.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -31,6 +31,17 @@ const UNRELIABLE_FOR: Duration = Duration::from_secs(20);
 /// A computer or link counts as down after this many checks in a row have failed. One failure may be a restart.
 const FAILURES: u32 = 2;
 
+/// The recent trouble of one link.
+#[derive(Clone, Copy, Debug)]
+struct Trouble {
+    /// Since when the link has had no trouble.
+    well_since: Instant,
+    /// When a check of the link last failed. If the links are not named, each check counts for all of them.
+    failed_at: Option<Instant>,
+    /// The link has lost packets, and has not been free of trouble for [`LOSSY_FOR`] since.
+    was_lossy: bool,
+}
+
 /// What the checks of one computer have found.
 #[derive(Clone, Debug, Default)]
 pub struct Found {
@@ -38,12 +49,8 @@ pub struct Found {
     failed: (u32, String),
     /// The number of consecutive failed checks of each link that an operator has named.
     links: BTreeMap<SocketAddr, u32>,
-    /// Since when each link has had no trouble.
-    well_since: BTreeMap<SocketAddr, Instant>,
-    /// When a check of each link last failed. If the links are not named, each check counts for all of them.
-    failed_at: BTreeMap<SocketAddr, Instant>,
-    /// The links that have lost packets, and have not been free of trouble for [`LOSSY_FOR`] since.
-    lossy: BTreeSet<SocketAddr>,
+    /// The recent trouble of each link, whether an operator has named it or not.
+    trouble: BTreeMap<SocketAddr, Trouble>,
     /// The links that drop large packets. They count as down.
     dropping: Vec<SocketAddr>,
     /// The checked computer has answered that the checking computer is not a member of the pool.
@@ -72,38 +79,44 @@ impl Found {
 
     /// Updates the history of `link` with `seen`, and returns the facts that decide whether the link is used.
     fn facts_of(&mut self, link: SocketAddr, seen: LinkUse) -> link::Facts {
-        let since = self.well_since.entry(link).or_insert_with(Instant::now);
+        let now = Instant::now();
+        let trouble = self.trouble.entry(link).or_insert(Trouble {
+            well_since: now,
+            failed_at: None,
+            was_lossy: false,
+        });
         let failures = self.links.get(&link);
         if failures.is_some_and(|it| *it > 0) || seen.quality.has_trouble || seen.quality.is_lossy {
-            *since = Instant::now();
+            trouble.well_since = now;
         }
         if *failures.unwrap_or(&self.failed.0) > 0 {
-            self.failed_at.insert(link, Instant::now());
+            trouble.failed_at = Some(now);
         }
         let is_lossy = seen.quality.is_lossy || seen.quality.is_failing;
-        if is_lossy {
-            self.lossy.insert(link);
-        } else if since.elapsed() >= LOSSY_FOR {
-            self.lossy.remove(&link);
-        }
+        let well_for = now - trouble.well_since;
+        trouble.was_lossy = is_lossy || trouble.was_lossy && well_for < LOSSY_FOR;
         link::Facts {
             is_in_use: seen.is_in_use,
             is_lossy,
             // Only named links are checked one by one. Connections must not move to a link that nothing has checked.
-            well_for: failures.map_or(Duration::ZERO, |_| since.elapsed()),
+            well_for: failures.map_or(Duration::ZERO, |_| well_for),
         }
+    }
+
+    fn was_lossy(&self, link: &SocketAddr) -> bool {
+        self.trouble.get(link).is_some_and(|it| it.was_lossy)
     }
 
     /// Whether `link` keeps losing packets, or the connections have left it for that reason.
     fn loses_packets(&self, link: &SocketAddr, seen: LinkUse) -> bool {
-        seen.quality.is_lossy || self.lossy.contains(link) && !seen.is_in_use
+        seen.quality.is_lossy || self.was_lossy(link) && !seen.is_in_use
     }
 
     /// Whether `link` shows the first signs of packet loss. Under heavy loss, most checks fail before they have a connection
     /// whose packets could be counted. So a failed check is such a sign too, unless the link or its computer is down.
     fn may_lose_packets(&self, link: &SocketAddr, seen: LinkUse) -> bool {
         let is_up = self.unreachable().is_none() && self.link_works(link) != Some(false);
-        let failed_at = self.failed_at.get(link);
+        let failed_at = self.trouble.get(link).and_then(|it| it.failed_at);
         seen.quality.has_lost_lately
             || is_up && failed_at.is_some_and(|it| it.elapsed() < UNRELIABLE_FOR)
     }
@@ -353,9 +366,7 @@ impl Probes {
 
     /// The facts about each link of a computer, in the operator's order.
     fn link_facts(&self, peer: &Peer, found: &mut Found) -> Vec<link::Facts> {
-        found.well_since.retain(|link, _| peer.links.contains(link));
-        found.failed_at.retain(|link, _| peer.links.contains(link));
-        found.lossy.retain(|link| peer.links.contains(link));
+        found.trouble.retain(|link, _| peer.links.contains(link));
         let facts_of = |link: &SocketAddr| found.facts_of(*link, self.links.link_use(peer, link));
         peer.links.iter().map(facts_of).collect()
     }
@@ -369,7 +380,7 @@ impl Probes {
         // spare.
         link::spares(&facts)
             .map(|it| peer.links[it])
-            .find(|link| !found.lossy.contains(link))
+            .find(|link| !found.was_lossy(link))
     }
 
     /// Moves the connections to `peer` off a link that loses packets, or back to a preferred link that is healthy again.
@@ -468,10 +479,10 @@ mod tests {
             seen.quality.is_failing = true;
             found.facts_of(link, seen);
             found.facts_of(link, LinkUse::default());
-            assert!(found.lossy.contains(&link));
-            *found.well_since.get_mut(&link).unwrap() -= LOSSY_FOR;
+            assert!(found.was_lossy(&link));
+            found.trouble.get_mut(&link).unwrap().well_since -= LOSSY_FOR;
             let facts = found.facts_of(link, LinkUse::default());
-            assert!(found.lossy.is_empty());
+            assert!(!found.was_lossy(&link));
             assert_eq!(facts.well_for >= LOSSY_FOR, is_checked);
         }
     }
@@ -490,7 +501,8 @@ mod tests {
                 found.may_lose_packets(&link, seen)
             });
             assert_eq!(signs, [false, true, true, true, false, true]);
-            *found.failed_at.get_mut(&link).unwrap() -= UNRELIABLE_FOR;
+            let failed_at = &mut found.trouble.get_mut(&link).unwrap().failed_at;
+            *failed_at = failed_at.map(|it| it - UNRELIABLE_FOR);
             assert!(!found.may_lose_packets(&link, seen));
         }
     }
