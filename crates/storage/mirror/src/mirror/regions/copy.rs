@@ -372,8 +372,12 @@ impl<D: BlockDevice> Mirror<D> {
         let targets =
             layout.select_slots(|slot| regions.iter().any(|region| slot.copying.get(*region)));
         if !targets.is_empty() {
-            // Data is rescued from a failing disk even if its checksums cannot be.
             if let Err(error) = self.copy_checksums(tracker, regions).await {
+                // A disk that still works on an operation may only be slow, so the regions wait for another attempt.
+                if (layout.plexes.iter()).any(|it| layout.abandoned(it.position) > 0) {
+                    return Err(error);
+                }
+                // Data is rescued from a failing disk even if its checksums cannot be.
                 tracing::warn!(volume = self.record().name, %error, "a copy was filled without its checksums");
             }
             // Flush the sources too. A write from before the volume had a log is in no log. If a crash lost it on the source

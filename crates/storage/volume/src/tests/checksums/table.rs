@@ -66,6 +66,45 @@ fn a_copy_gets_its_checksums_back_from_the_other() {
     }
 }
 
+/// Fills the second copy, which has no checksums, while the first disk meets `effect` at one write of its own checksums. Returns
+/// whether the first attempt has made the copy valid.
+fn fills_at_once(lab: &Lab, effect: Effect) -> bool {
+    wipe(lab, 1, 0..5);
+    lab.world.run(async {
+        let (_devices, volume) = lab.volume(false).await;
+        let (mirror, mut stale) = (volume.mirror(), Regions::new(9, false));
+        stale.set(5);
+        mirror.mark_stale(plex_uuid(1), &stale).await.unwrap();
+        mirror.sync_region(5, &Unpaced).await.unwrap();
+        let fault = Fault::new(effect).on(Operations::CHANGES).once();
+        lab.world.inject(0, fault.range(page(0).start..page(4).end));
+        let is_valid = mirror.finish(&[5]).await.is_ok();
+        // The keeper may try again while the disk still works on the write.
+        assert_eq!(mirror.finish(&[5]).await.is_ok(), is_valid);
+        lab.world.clock().sleep(2 * HANG_LIMIT).await;
+        lab.resync(&volume).await;
+        is_valid
+    })
+}
+
+#[test]
+fn a_new_copy_gets_its_checksums_although_its_source_is_slow() {
+    let lab = written(2);
+    assert!(!fills_at_once(&lab, Effect::Hang(Some(2 * HANG_LIMIT))));
+    let lab = lab.after(Stop::PowerCut, 1);
+    lab.world.die(0);
+    rot(&lab, 1, AT);
+    lab.world.run(async {
+        let (_devices, volume) = lab.volume(false).await;
+        assert!(is_refused(&volume, AT).await);
+    });
+}
+
+#[test]
+fn data_is_copied_from_a_disk_that_refuses_its_checksums() {
+    assert!(fills_at_once(&written(2), Effect::Error));
+}
+
 #[test]
 fn a_directory_that_only_the_cache_has_is_stored_again() {
     let lab = written(1);
