@@ -221,7 +221,7 @@ impl Auditor {
     }
 
     /// Whether a volume has a block that no current copy can read.
-    fn has_unreadable_block(&self, volume: &dyn Served) -> bool {
+    pub fn has_unreadable_block(&self, volume: &dyn Served) -> bool {
         let (record, ledger) = (volume.record(), self.ledger.borrow());
         let mut blocks = ledger
             .wounds
