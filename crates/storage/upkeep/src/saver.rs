@@ -214,7 +214,14 @@ impl<D: BlockDevice> Saver<'_, D> {
             }
             .into());
         }
-        let (store, damaged) = Store::load(layer, volume, &points).await?;
+        let (store, damaged) = loop {
+            let had_checksums = volume.mirror().has_active_checksums();
+            match Store::load(layer, volume.clone(), &points).await {
+                // Turning the checksums off interrupts the reading and marking of damaged blocks. The store has not failed.
+                Err(_) if had_checksums && !volume.mirror().has_active_checksums() => {}
+                loaded => break loaded?,
+            }
+        };
         store.end_at(self.end.get());
         if self.owner.record().restoring.is_some() {
             // The rollback has reserved space in the store that it may not use. Ask for the free slots to be deallocated; `step`

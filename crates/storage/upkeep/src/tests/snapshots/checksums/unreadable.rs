@@ -223,8 +223,9 @@ fn a_bad_sector_in_the_store_costs_the_snapshot_that_block_or_its_chunk() {
     });
 }
 
-#[test]
-fn a_bad_sector_in_the_store_does_not_hide_a_torn_save() {
+/// Runs `test` after a restart. The save of the first chunk for the snapshot `s` is torn, and has a bad sector. The volume's chunk
+/// is damaged too, so it cannot replace the save.
+fn after_torn_save(test: impl AsyncFn(Case)) {
     summed(1, 1, &["d0"], async |case| {
         case.take("s").await;
         case.v.write(0, numbered(1, PAGE)).await.unwrap();
@@ -234,14 +235,39 @@ fn a_bad_sector_in_the_store_does_not_hide_a_torn_save() {
         case.until_idle().await;
         let (disk, at) = case.place(&store, Area::Public { plex: 0 }, slot + PAGE);
         case.world.damage(disk, at, Damage::PROMPT);
-        // The volume's chunk is damaged too, so it cannot replace the save.
         case.break_sector(0, 2 * PAGE, Damage::PROMPT);
-        case.after_restart(async |case| {
-            assert_eq!(damaged_in(&case.v, "s").await, [0, PAGE, 2 * PAGE]);
-            assert_eq!(case.states(), [SnapshotState::Good]);
-        })
-        .await;
+        case.after_restart(&test).await;
     });
+}
+
+#[test]
+fn a_bad_sector_in_the_store_does_not_hide_a_torn_save() {
+    after_torn_save(async |case| {
+        assert_eq!(damaged_in(&case.v, "s").await, [0, PAGE, 2 * PAGE]);
+        assert_eq!(case.states(), [SnapshotState::Good]);
+    });
+}
+
+#[test]
+fn a_store_whose_checksums_end_during_the_check_of_a_torn_save_is_available() {
+    for seconds in 0..10 {
+        after_torn_save(async |case| {
+            // Slow reads of the volume's chunk stretch the check.
+            let (disk, at) = case.place(&case.v, Area::Public { plex: 0 }, 0);
+            let slow = Fault::new(Effect::Hang(Some(Duration::from_secs(2))));
+            (case.world).inject(disk, slow.on(Operations::READS).range(at..at + PAGE));
+            let turn_off = async {
+                case.world.clock().sleep(Duration::from_secs(seconds)).await;
+                block_checksums::set(&case.pool, "v", false).await.unwrap();
+            };
+            let (loaded, ()) = futures_lite::future::zip(case.v.loaded_store(), turn_off).await;
+            assert_eq!(loaded.err().map(|it| it.to_string()), None, "{seconds} s");
+            let snapshot = case.v.record().snapshot("s").unwrap().uuid;
+            if let Ok(data) = case.v.read_snapshot(snapshot, 0, PAGE as usize).await {
+                assert_eq!(number_of(&data), 1, "{seconds} s");
+            }
+        });
+    }
 }
 
 #[test]
