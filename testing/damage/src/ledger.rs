@@ -77,6 +77,8 @@ pub struct Ledger {
     pub(crate) without_directory: BTreeSet<Uuid>,
     /// Those that had such a copy at the last crash.
     pub(crate) without_directory_at_crash: BTreeSet<Uuid>,
+    /// The attachment numbers that the pool has had in memory.
+    pub(crate) attachments: BTreeSet<u64>,
     /// The blocks that have got data of guests.
     pub(crate) written: BTreeSet<Address>,
     /// The unreadable blocks that were given up in the window, although a stale copy may have had them.

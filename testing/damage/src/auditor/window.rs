@@ -37,6 +37,12 @@ impl Window {
     }
 }
 
+/// The number under which each copy stores its directory. A copy gets a new one when it is attached.
+fn attachments(record: &VolumeRecord) -> impl Iterator<Item = u64> {
+    let areas = record.plexes.iter().filter_map(|it| it.checksums.as_ref());
+    areas.map(|it| it.attachment)
+}
+
 impl Auditor {
     fn window_has(
         &self,
@@ -66,6 +72,11 @@ impl Auditor {
     pub fn note_opening(&self) {
         for volume in self.scene.volumes() {
             let (record, active) = (volume.record(), volume.active());
+            // The crash has come between the commit that attached a copy and the change in memory.
+            if attachments(&record).any(|it| !self.ledger.borrow().attachments.contains(&it)) {
+                let lacking = &mut self.ledger.borrow_mut().without_directory_at_crash;
+                lacking.insert(record.uuid);
+            }
             self.expose(&record, |at| {
                 active.iter().any(|it| it.contains(&at))
                     && !self.is_remembered(&*volume, &record, at)
@@ -104,6 +115,7 @@ impl Auditor {
         }
         for volume in self.scene.volumes() {
             let record = volume.record();
+            (self.ledger.borrow_mut().attachments).extend(attachments(&record));
             match volume.lacks_directory() {
                 true => self
                     .ledger
