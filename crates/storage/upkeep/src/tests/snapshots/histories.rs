@@ -468,7 +468,9 @@ fn run(disks: Disks, thin: [bool; 2], seed: u64, landings: u64, counts: &Rc<RefC
         // Fill the pool only if both volumes are thick. In a full pool, writes to a thin volume fail, and the writers panic on
         // any error.
         let is_tight = seed % 4 == 3 && thin == THICK;
-        let (pool, events) = pool(&world, &[40; DISKS]).await;
+        // Each small slab takes almost 3 MiB of a disk with its log and its keys, and all slabs can have a copy on the same disk.
+        let disk_mib = if thin == THICK { 40 } else { 80 };
+        let (pool, events) = pool(&world, &[disk_mib; DISKS]).await;
         if let Some(logs) = volume_manager::pool::SmallLogs::of(seed) {
             logs.apply(&pool);
         }
