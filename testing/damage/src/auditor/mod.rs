@@ -356,6 +356,8 @@ impl Auditor {
                 if let Some(data) = written(request, spot) {
                     self.note_given_up(&target, request, spot);
                     self.follow_write(&target, at, spot, data);
+                } else if self.is_unreadable(spot) {
+                    self.note_failed_read(&target, at);
                 }
             }
         }

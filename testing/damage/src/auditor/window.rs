@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use pool_config::VolumeRecord;
 
-use super::Auditor;
+use super::{Auditor, Target};
 use crate::Served;
 use crate::ledger::{Cause, Wound};
 
@@ -106,6 +106,16 @@ impl Auditor {
             || is_left_out
             || was_never_read
             || self.window_has(&Window::of(volume, record), volume, record, at)
+    }
+
+    /// Notes a block in the window that no current copy can read. Settling reports it only after its region has left the window.
+    pub(super) fn note_failed_read(&self, target: &Target, at: u64) {
+        let (volume, record) = (&*target.volume, &target.record);
+        let mut copies = self.current_copies(volume, record, at);
+        if copies.all(|it| self.is_unreadable(it)) && self.is_in_window(volume, record, at) {
+            let without_checksum = &mut self.ledger.borrow_mut().without_checksum;
+            without_checksum.insert((record.uuid, at));
+        }
     }
 
     /// Exposes the wounds of the volumes whose window has changed.
