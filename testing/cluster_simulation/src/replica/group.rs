@@ -75,6 +75,8 @@ impl Group {
             let members = json!({"insider": member(&insider), "outsider": member(&outsider)});
             site.request(json!({"op": "domain-create", "name": NAME, "volumes": VOLUMES, "members": members})).await?;
             create["domain"] = json!(NAME);
+            // The guests write to these volumes without being members, so that no fence interrupts them.
+            world.expect_problem(&format!("member-missing:{NAME}"));
         } else {
             create["volumes"] = json!(VOLUMES);
         }

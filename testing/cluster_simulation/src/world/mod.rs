@@ -215,7 +215,7 @@ impl World {
         self.phase_changed.notify();
     }
 
-    /// At the end, `health` may still report problems of this kind.
+    /// At the end, `health` may still report problems of this kind, or the one with this ID.
     pub fn expect_problem(&self, kind: &str) {
         self.expected_problems.borrow_mut().push(kind.to_owned());
     }
@@ -224,7 +224,7 @@ impl World {
         self.expected_problems
             .borrow()
             .iter()
-            .any(|it| id.split(':').next() == Some(it.as_str()))
+            .any(|it| id == it || id.split(':').next() == Some(it.as_str()))
     }
 
     /// A daemon that has ended was checked then. This checks the others.
