@@ -425,9 +425,17 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
         let mut reported: [Option<u64>; 8] = [None; 8];
         let volume = self.volume;
         let mut awaited = None;
-        let tracker = self.tracker;
+        let (first_tracker, mut newer_tracker) = (self.tracker, None);
         loop {
+            let tracker = newer_tracker.as_deref().unwrap_or(first_tracker);
             let listener = tracker.changed().listen();
+            // A flush locks no range, so it can outlast a grow. The keeper answers only through the new tracker.
+            if tracker.is_retired()
+                && let Some(present) = volume.layout().ok().and_then(|it| it.tracker.clone())
+            {
+                (newer_tracker, reported) = (Some(present), [None; 8]);
+                continue;
+            }
             let mut done = Plexes::NONE;
             let mut bad = Plexes::NONE;
             for plex in self.plexes() {
@@ -490,7 +498,7 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
                             };
                             self.report(plex, what);
                         }
-                        // The keeper does not answer reports for a retired tracker.
+                        // The keeper does not answer once the volume has dropped its region log.
                         Some(before) if refusals > before || tracker.is_retired() => {
                             if self.progress(plex) == PlexProgress::Failed {
                                 refused.insert(plex);

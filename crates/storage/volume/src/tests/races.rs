@@ -584,6 +584,41 @@ fn no_log_write_overtakes_one_that_a_failed_grow_has_abandoned() {
 }
 
 #[test]
+fn a_flush_that_outlasts_a_grow_still_waits_for_the_keeper() {
+    for (effect, is_last_copy) in [
+        (Effect::Error, false),
+        (Effect::Error, true),
+        (Effect::Hang(None), false),
+    ] {
+        let lab = Lab::new(3, &[512, 512], &[&[0], &[1]], 6 * MIB);
+        let grown = lab.record.lock().clone();
+        lab.record.lock().size_bytes = 4 * MIB;
+        lab.world.run(async {
+            let (devices, volume) = lab.volume(true).await;
+            let (clock, mirror) = (lab.world.clock(), volume.mirror());
+            let growing = mirror.begin_grow(&grown).await.unwrap();
+            let fault = Fault::new(effect).on(Operations::FLUSHES).once();
+            lab.world.inject(1, fault);
+            let keeper = async {
+                clock.sleep(2 * HANG_LIMIT).await;
+                let layout = mirror.prepare_layout(&grown, &devices).unwrap();
+                lab.commit(&grown).await;
+                volume.publish(grown.clone(), layout);
+                drop(growing);
+                clock.sleep(HANG_LIMIT).await;
+                match is_last_copy {
+                    true => mirror.last_copy(plex_uuid(1)),
+                    false => (lab.detach(&volume, &devices, &[plex_uuid(1)]).await).unwrap(),
+                }
+            };
+            let flushing = clock.at_most(10 * HANG_LIMIT, volume.flush());
+            let (flushed, ()) = futures_lite::future::zip(flushing, keeper).await;
+            assert_eq!(flushed.map(|it| it.is_err()), Some(is_last_copy));
+        });
+    }
+}
+
+#[test]
 fn a_failed_marking_leaves_the_region_stale_that_a_write_has_entered() {
     let lab = lab(2);
     lab.world.run(async {
