@@ -80,7 +80,13 @@ impl<'a> Sickness<'a> {
     ) -> Result<usize> {
         let before = blamed(site).await?;
         self.during(world, meanwhile).await?;
-        let new = &blamed(site).await? - &before;
+        let mut new = &blamed(site).await? - &before;
+        // The file of a witness lies on its system disk, and fails with it.
+        if let Self::SystemDisk(name, _) = self
+            && site.witness.as_ref().is_some_and(|it| it.name == name)
+        {
+            new.retain(|(disks, _)| !disks.iter().any(|it| it.starts_with("witness")));
+        }
         for (disks, event) in &new {
             let is_sick = |disk: &String| match self {
                 Self::Disk(name, _) => disk == name,
