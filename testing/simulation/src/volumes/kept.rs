@@ -17,6 +17,10 @@ pub const KEPT: &[Kept] = &[
         reason: "a device that came back counted as whole while a region log still knew its earlier opening",
     },
     Kept {
+        seed: 1473,
+        reason: "a flush that waited for a failed copy to be detached got an error when its volume grew",
+    },
+    Kept {
         seed: 2096,
         reason: "deleting a volume whose writes wait for a device that just died never ended",
     },
