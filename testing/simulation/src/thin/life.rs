@@ -246,8 +246,8 @@ impl Life {
     }
 
     /// Whether a bad sector explains this NOT READY. A busy disk also holds up what requests wait for, such as a slab's table.
-    /// A disk with 4 KiB sectors refuses the replay of an atomic write into a part of a bad sector. That write is then stuck until
-    /// the keeper gives it up.
+    /// A disk with 4 KiB sectors refuses the replay of an atomic write into a part of a bad sector. That write is then stuck
+    /// until the keeper gives it up.
     pub fn may_be_not_ready(&self, volume: &Volume<SimDevice>, error: &VolumeError) -> bool {
         let is_not_served = matches!(error, VolumeError::NotServed { .. });
         (error.is_outage() || is_not_served) && self.uses_busy_disk(volume)

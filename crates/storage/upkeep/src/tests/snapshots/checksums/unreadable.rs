@@ -223,8 +223,8 @@ fn a_bad_sector_in_the_store_costs_the_snapshot_that_block_or_its_chunk() {
     });
 }
 
-/// Runs `test` after a restart. The save of the first chunk for the snapshot `s` is torn, and has a bad sector. The volume's chunk
-/// is damaged too, so it cannot replace the save.
+/// Runs `test` after a restart. The save of the first chunk for the snapshot `s` is torn, and has a bad sector. The volume's
+/// chunk is damaged too, so it cannot replace the save.
 fn after_torn_save(test: impl AsyncFn(Case)) {
     summed(1, 1, &["d0"], async |case| {
         case.take("s").await;
