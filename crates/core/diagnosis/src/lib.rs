@@ -7,7 +7,7 @@
 //! | --- | --- | --- |
 //! | [`disk`] | its [`pace`], its partner, its link, how long writes wait | read elsewhere, leave it out, take it back |
 //! | [`link`] | its [`packets`], and those of the other links to that computer | use another link |
-//! | [`server`] | its connections, its guests' network, its standby | offer the pool, hand it over |
+//! | [`server`] | its connections, its guests' network, its standby | offer the pool, hand it over, abandon a switch |
 //!
 //! A remedy decides only who serves. Leases and fences do not depend on it.
 #![forbid(unsafe_code)]

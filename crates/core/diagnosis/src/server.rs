@@ -1,6 +1,8 @@
-//! Whether the active server is itself at fault, and should let another one serve.
+//! Whether the active server is itself at fault, and should let another one serve. Also whether its planned successor is.
 
 use std::time::Duration;
+
+use crate::packets::Quality;
 
 /// A fault of the guests' network must last this long. A switch port that renegotiates is back sooner.
 const HAND_OVER_AFTER: Duration = Duration::from_secs(4);
@@ -83,6 +85,31 @@ pub fn judge(server: &Facts) -> Remedy {
     }
 }
 
+/// What the links say about a planned switch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Switch {
+    /// Nothing points at the successor's cable.
+    Proceed,
+    /// The successor's link has lost packets a moment ago. A switch does not begin, but one that has begun continues.
+    Delay,
+    /// The successor's link keeps losing packets. The active server keeps the pool.
+    Abandon,
+}
+
+/// Judges a planned switch by the link to the `successor`, and the links to the `others` of the pool.
+pub fn judge_switch(successor: Quality, others: &[Quality]) -> Switch {
+    // If all links lose packets, the active server's own cable may be at fault, and the switch is the remedy.
+    if others.iter().all(|it| it.has_trouble || it.has_lost_lately) {
+        Switch::Proceed
+    } else if successor.is_failing || successor.is_lossy {
+        Switch::Abandon
+    } else if successor.has_trouble {
+        Switch::Delay
+    } else {
+        Switch::Proceed
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::Remedy::*;
@@ -132,6 +159,35 @@ mod tests {
                 has_successor,
             };
             assert_eq!(judge(&facts), remedy, "{what}");
+        }
+    }
+
+    #[test]
+    fn the_pool_is_not_switched_to_a_server_with_a_bad_cable() {
+        let link = |has_trouble, is_failing, is_lossy| Quality {
+            has_trouble,
+            is_failing,
+            is_lossy,
+            has_lost_lately: is_failing || is_lossy,
+            ..Quality::default()
+        };
+        let (well, troubled) = (link(false, false, false), link(true, false, false));
+        let (failing, lossy) = (link(true, true, false), link(false, false, true));
+        #[rustfmt::skip]
+        let table: [(_, _, &[_], _); _] = [
+            // what                                     successor  others          switch
+            ("all links are well",                      well,      &[well],        Switch::Proceed),
+            ("the witness's cable is bad",              well,      &[failing],     Switch::Proceed),
+            ("the successor has just lost packets",     troubled,  &[well],        Switch::Delay),
+            ("it has lost them for seconds",            failing,   &[well],        Switch::Abandon),
+            ("it loses them again and again",           lossy,     &[well],        Switch::Abandon),
+            ("the active server's cable is bad",        failing,   &[troubled],    Switch::Proceed),
+            ("the same, with few samples",              failing,   &[lossy],       Switch::Proceed),
+            ("two cables are bad, but not its own",     failing,   &[lossy, well], Switch::Abandon),
+            ("two servers without a witness",           failing,   &[],            Switch::Proceed),
+        ];
+        for (what, successor, others, switch) in table {
+            assert_eq!(judge_switch(successor, others), switch, "{what}");
         }
     }
 }

@@ -30,6 +30,9 @@ pub const CASES: &[Case] = cases! {
     "lossy-standby-cable", local: |world| lossy_cable(world, "b");
     "lossy-witness-cable", local: |world| lossy_cable(world, "c");
     "lossy-cable-without-a-successor", local: |world| lossy_cable_without_a_successor(world);
+    "switch-to-a-bad-cable", local: |world| switch_to_a_bad_cable(world);
+    "standby-cable-fails-in-a-switch", local: |world| cable_fails_in_a_switch(world, "b");
+    "active-cable-fails-in-a-switch", local: |world| cable_fails_in_a_switch(world, "a");
     "dying-cable", local: |world| dying_cable(world);
     "restart-beside-a-hung-disk", local: |world| restart_beside_a_hung_disk(world);
     "stop-beside-a-hung-disk", local: |world| stop_beside_a_hung_disk(world);
@@ -156,6 +159,45 @@ async fn ssd_beside_a_hard_disk(world: Rc<World>) -> Result<()> {
     let blamed = blamed(world.site()).await?;
     ensure!(blamed.is_empty(), "{blamed:?}");
     Ok(())
+}
+
+/// The cable has only just turned bad, so the standby's proofs are still good.
+async fn switch_to_a_bad_cable(world: Rc<World>) -> Result<()> {
+    let rack = Rack::new(&world).await?;
+    rack.wait_until_sound().await?;
+    let _strict = be_impatient(&world);
+    let switch = async {
+        sleep(seconds(1)).await;
+        let refused = rack.run("a: server switch b").await.err();
+        let said = refused.map(|it| format!("{it:#}")).unwrap_or_default();
+        ensure!(
+            said.contains("b cannot serve the pool"),
+            "the switch was not refused: {said}"
+        );
+        rack.let_guests_work().await
+    };
+    Sickness::Cable("b", 25).during(&world, switch).await?;
+    rack.wait_until_sound().await?;
+    rack.run("a: server switch b").await?;
+    rack.check_data().await
+}
+
+/// The cable of a server turns bad while the active one closes the pool.
+async fn cable_fails_in_a_switch(world: Rc<World>, server: &str) -> Result<()> {
+    let rack = Rack::new(&world).await?;
+    rack.wait_until_sound().await?;
+    // An offer of the pool may follow a part of the close, so that pause is longer.
+    let _strict = match server {
+        "a" => be_strict(&world),
+        _ => be_impatient(&world),
+    };
+    // The API answers as soon as the switch has begun.
+    let switch = json!({"op": "head-switch", "head": "b"});
+    rack.computer("a").request(switch).await?;
+    let lasting = sleep(seconds(40));
+    Sickness::Cable(server, 25).during(&world, lasting).await;
+    rack.wait_until_sound().await?;
+    rack.check_data().await
 }
 
 /// Only the disks behind the cable may be left out, and they return when it is mended.

@@ -6,12 +6,16 @@ use std::time::{Duration, Instant};
 use api::events::{Event, Operator, ServerEvent};
 use api::failure::{Code, Failure};
 use api::model::{FailoverState, ServerStatus};
+use daemon_process::restart;
+use diagnosis::server::{Switch, judge_switch};
+use links::Links;
 use volume_manager::pool::{devices, opening, servers};
 
 use super::LOOK_AGAIN;
 use super::list::unknown;
 use crate::active::ActiveServer;
 use crate::call::Call;
+use crate::local_disks::describe::others;
 use crate::proof::Checked;
 
 /// How long the preparation of a switch may take. Together with [`PROOF_PATIENCE`], it must be less than the time for which a
@@ -25,6 +29,8 @@ const PROOF_PATIENCE: Duration = Duration::from_secs(10);
 /// The shorter wait of a switch while the chosen standby's proofs show that it cannot take over. The switch does not fail at
 /// once, because that standby may have started a moment ago.
 const FAULT_PATIENCE: Duration = Duration::from_secs(3);
+/// Why a server with a bad cable does not get the pool.
+const LOSES_PACKETS: &str = "its link loses packets";
 
 impl ActiveServer {
     /// Hands the pool over to another server, once that has proven that it can take over.
@@ -54,13 +60,22 @@ impl ActiveServer {
         } else {
             Err(format!("it is {}", server.state))
         };
-        let heir = proven.map_err(|why| {
-            Failure::refused(format!("{to} cannot serve the pool: {why}"))
-                .advise("'ringfence server list' shows when it can")
-        })?;
+        let refusal = |why: &str| {
+            Failure::refused(format!("{to} cannot serve the pool: {why}")).advise(match why {
+                LOSES_PACKETS => format!(
+                    "check the cable, the network card and the switch port of {to}, and try again"
+                ),
+                _ => "'ringfence server list' shows when it can".to_owned(),
+            })
+        };
+        let heir = proven.map_err(|why| refusal(&why))?;
         let servers = self.server_list()?;
         if let Err(failure) = self.record_local_guests() {
             tracing::warn!(%failure, "the next server may not report the guests that lose their disks");
+        }
+        // Over a link that has just turned bad, the steps since the proof may have taken seconds.
+        if judge_links(&self.parts.links, to) != Switch::Proceed {
+            return Err(refusal(LOSES_PACKETS));
         }
         self.parts
             .log
@@ -69,7 +84,25 @@ impl ActiveServer {
                 by: operator.clone(),
             }));
         self.hand_over(to, heir);
+        self.watch_successor(to);
         Ok(servers)
+    }
+
+    /// Abandons the switch if the cable of the successor `to` turns bad while this server closes the pool. The close would wait
+    /// for the successor's disks, and the takeover for its link. So this daemon restarts at once, as after a crash, and opens the
+    /// pool again. The restart that ends a normal close also ends the watch.
+    fn watch_successor(&self, to: &str) {
+        let (links, to) = (Arc::clone(&self.parts.links), to.to_owned());
+        let watch = move || {
+            while judge_links(&links, &to) != Switch::Abandon {
+                std::thread::sleep(LOOK_AGAIN);
+            }
+            restart::start_again(&format!("the switch to {to} is abandoned: {LOSES_PACKETS}"))
+        };
+        let thread = std::thread::Builder::new().name("watch-successor".to_owned());
+        if let Err(error) = thread.spawn(watch) {
+            tracing::warn!(%error, "the switch continues even if the successor's link fails");
+        }
     }
 
     /// Prepares a switch: flushes the volumes and takes hung disks out of use. Guests are still served meanwhile, so this work
@@ -165,7 +198,9 @@ impl ActiveServer {
             // the standby gave up on it.
             let proof = heard.says.proof.as_ref();
             let is_late = |device| proof.is_some_and(|it| !it.answering.contains(device));
-            if heard.says.devices.iter().any(is_late) {
+            if judge_links(&self.parts.links, name) != Switch::Proceed {
+                why = LOSES_PACKETS.to_owned();
+            } else if heard.says.devices.iter().any(is_late) {
                 why = "a device answers it late".to_owned();
             } else if verdict.automatic && heard.counter >= next_counter {
                 return Ok(Ok(heard.says.key));
@@ -180,4 +215,13 @@ impl ActiveServer {
         }
         Ok(Err(why))
     }
+}
+
+/// What the links of a pool of local disks say about a switch to the server `to`.
+fn judge_links(links: &Links, to: &str) -> Switch {
+    let rest = others(links).into_iter().filter(|it| it != to);
+    judge_switch(
+        links.quality(to),
+        &Vec::from_iter(rest.map(|it| links.quality(&it))),
+    )
 }
