@@ -51,14 +51,6 @@ impl<D: BlockDevice> Device<D> {
         self.opened.load().inner.take_announced(volume.as_u128())
     }
 
-    /// See [`BlockDevice::digests`]. An error is not counted against the device, because the caller overwrites the range then.
-    ///
-    /// # Errors
-    /// Those of [`BlockDevice::digests`].
-    pub async fn digests(&self, bytes: Range<u64>) -> std::io::Result<Vec<u64>> {
-        self.opened.load_full().inner.digests(bytes).await
-    }
-
     /// Whether it is out of use only because its server stopped answering. That is not recorded as a failure.
     pub fn is_disconnected(&self) -> bool {
         self.opened.load().is_disconnected.load(Ordering::SeqCst)

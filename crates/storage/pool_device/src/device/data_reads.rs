@@ -151,6 +151,51 @@ impl<D: BlockDevice> Device<D> {
                 None => break,
             }
         }
+        Err(self.continue_late(range, began, async move { reading.await.0 }))
+    }
+
+    /// See [`BlockDevice::digests`]. `None` if they cannot be had within `patience`, or if a read near the range has failed.
+    ///
+    /// The lender reads the range, so a bad sector is remembered as after [`Device::read_data_while`]. Otherwise each new attempt
+    /// would stop the disk again. No error is counted against the device, because the caller reads or overwrites the range then.
+    pub async fn digests(
+        self: &Arc<Self>,
+        bytes: Range<u64>,
+        patience: Duration,
+    ) -> Option<Vec<u64>> {
+        let (opened, range, began) = (
+            self.opened.load_full(),
+            whole_blocks(&bytes),
+            self.clock.now(),
+        );
+        if opened.failed_reads.advise(&range, began) != Advice::Read
+            || self.late_read_in(&range).is_some()
+        {
+            return None;
+        }
+        let (device, blocks) = (self.clone(), range.clone());
+        let mut asking = Box::pin(async move {
+            match opened.inner.digests(bytes).await {
+                Ok(digests) => Ok(digests),
+                Err(error) => Err(device
+                    .classify(device.error("read", error), blocks, None, began)
+                    .await),
+            }
+        });
+        let answer = self.clock.at_most(patience, &mut asking).await;
+        if answer.is_none() {
+            self.continue_late(range, began, async move { asking.await.map(drop) });
+        }
+        answer?.ok()
+    }
+
+    /// Lets a read go on without its caller.
+    fn continue_late(
+        &self,
+        range: Range<u64>,
+        began: Duration,
+        reading: impl Future<Output = Result<(), VolumeError>> + 'static,
+    ) -> Arc<LateRead> {
         let late = Arc::new(LateRead {
             range,
             began,
@@ -161,14 +206,14 @@ impl<D: BlockDevice> Device<D> {
             .late_reads
             .rcu(|all| [&all[..], std::slice::from_ref(&late)].concat());
         self.clock.detach(Box::pin(async move {
-            let is_bad_sector = reading.await.0.is_err_and(|it| it.is_bad_sector());
+            let is_bad_sector = reading.await.is_err_and(|it| it.is_bad_sector());
             ours.has_met_bad_sector.get_or_init(|| is_bad_sector);
             let others = |it: &&Arc<LateRead>| !Arc::ptr_eq(it, &ours);
             opened
                 .late_reads
                 .rcu(|all| Vec::from_iter(all.iter().filter(others).cloned()));
         }));
-        Err(late)
+        late
     }
 
     /// [`Device::read_data_while`] into a new buffer, for a caller that does not follow a late read.

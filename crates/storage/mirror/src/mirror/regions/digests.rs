@@ -13,7 +13,7 @@ use super::copy::BLOCK_BYTES;
 use super::found::Found;
 use crate::mirror::examine::offsets;
 use crate::mirror::write::Change;
-use crate::mirror::{Layout, Mirror, Plexes};
+use crate::mirror::{HANG_LIMIT, Layout, Mirror, Plexes};
 use crate::translate::Area;
 
 /// A shorter range has usually been missed as a whole.
@@ -96,11 +96,11 @@ impl<D: BlockDevice> Mirror<D> {
         let mut digests = Vec::new();
         for place in places.ok()? {
             let start = place.device_offset_bytes;
-            let asking = layout
-                .device(&place)
-                .ok()?
-                .digests(start..start + place.length_bytes);
-            digests.extend(self.ask_plex(layout, plex, asking).await?.ok()?);
+            let (device, bytes) = (
+                layout.device(&place).ok()?,
+                start..start + place.length_bytes,
+            );
+            digests.extend(device.digests(bytes, HANG_LIMIT).await?);
         }
         Some(digests).filter(|it| it.len() == offsets(chunk).count())
     }

@@ -139,6 +139,34 @@ fn a_standby_that_has_restarted_reports_the_rot_that_it_accepts() {
 }
 
 #[test]
+fn a_sector_that_fails_late_stops_a_lent_disk_only_for_the_first_digests() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (site, server) = with_stored_block(&world).await;
+        let record = server.pool.volume("v").unwrap().record();
+        let extent = &record.plexes[1].columns[0].extents[0];
+        let (device, at) = (
+            server.pool.handle_of(extent.device).unwrap(),
+            extent.offset_bytes + 2 * MIB,
+        );
+        let now = || server.pool.clock().now();
+        let digests = async || device.digests(at..at + MIB, ms(5000)).await;
+        assert_eq!(digests().await.unwrap().len(), 256);
+
+        world.damage(site.net.disk("b1"), at + 8192, damage::Damage::LATE);
+        let began = now();
+        assert_eq!(digests().await, None);
+        assert_eq!(device.abandoned(), 0);
+        site.net.sleep(ms(4000)).await;
+        // This lets a copy return at once that a write has detached meanwhile.
+        assert!(device.has_slow_error_since(began));
+
+        let began = now();
+        assert_eq!((digests().await, now()), (None, began));
+    });
+}
+
+#[test]
 fn a_clean_stop_just_after_a_failover_accepts_no_rot() {
     let world = SimWorld::seeded(1);
     world.run(async {
