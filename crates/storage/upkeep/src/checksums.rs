@@ -30,16 +30,6 @@ const UNUSED_STEP_BYTES: u64 = 256 << 20;
 /// A description of what the job waits for, for its status. `None` if the job has nothing to wait for.
 type Waits = Option<&'static str>;
 
-/// The attachment numbers of a volume's checksum areas. An area gets a new number whenever its checksums are discarded, so the
-/// job can tell from these numbers whether its earlier work is still valid.
-fn attachments(record: &VolumeRecord) -> BTreeSet<u64> {
-    record
-        .plexes
-        .iter()
-        .filter_map(|plex| Some(plex.checksums.as_ref()?.attachment))
-        .collect()
-}
-
 /// The job of one volume, store or slab.
 struct Computation<'a, D> {
     pool: &'a Pool<D>,
@@ -133,7 +123,7 @@ impl<D: BlockDevice> Computation<'_, D> {
 
     async fn attempt(&self, progress: &mut Progress) -> Result<Waits, PoolError> {
         let (pool, record) = (self.pool, self.volume.record());
-        let before = attachments(&record);
+        let before = record.attachments();
         if before.is_disjoint(&progress.attachments) {
             progress.compared.clear();
         }
@@ -153,7 +143,7 @@ impl<D: BlockDevice> Computation<'_, D> {
         let ending = pool.change_settings(self.volume, |now| {
             is_dropped = now.thin.is_none()
                 && now.has_checksum_areas()
-                && attachments(now).is_disjoint(&before);
+                && now.attachments().is_disjoint(&before);
             if let Some(checksums) = now.checksums.as_mut().filter(|_| !is_dropped) {
                 (checksums.computing, checksums.job) = (false, None);
             }

@@ -37,12 +37,6 @@ impl Window {
     }
 }
 
-/// The number under which each copy stores its directory. A copy gets a new one when it is attached.
-fn attachments(record: &VolumeRecord) -> impl Iterator<Item = u64> {
-    let areas = record.plexes.iter().filter_map(|it| it.checksums.as_ref());
-    areas.map(|it| it.attachment)
-}
-
 impl Auditor {
     fn window_has(
         &self,
@@ -73,7 +67,10 @@ impl Auditor {
         for volume in self.scene.volumes() {
             let (record, active) = (volume.record(), volume.active());
             // The crash has come between the commit that attached a copy and the change in memory.
-            if attachments(&record).any(|it| !self.ledger.borrow().attachments.contains(&it)) {
+            if !record
+                .attachments()
+                .is_subset(&self.ledger.borrow().attachments)
+            {
                 let lacking = &mut self.ledger.borrow_mut().without_directory_at_crash;
                 lacking.insert(record.uuid);
             }
@@ -125,7 +122,7 @@ impl Auditor {
         }
         for volume in self.scene.volumes() {
             let record = volume.record();
-            (self.ledger.borrow_mut().attachments).extend(attachments(&record));
+            (self.ledger.borrow_mut().attachments).extend(record.attachments());
             match volume.lacks_directory() {
                 true => self
                     .ledger

@@ -1,5 +1,6 @@
 //! The checksums that every read verifies.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use pool_device::fresh_uuid::fresh_uuid;
@@ -174,6 +175,13 @@ impl VolumeRecord {
             more_damaged: before.more_damaged,
             ..ChecksumsRecord::computing()
         });
+    }
+
+    /// The attachment numbers of the checksum areas. An area gets a new number whenever its checksums are discarded, so equal
+    /// numbers show that earlier work on the checksums is still valid.
+    pub fn attachments(&self) -> BTreeSet<u64> {
+        let areas = self.plexes.iter().filter_map(|it| it.checksums.as_ref());
+        areas.map(|it| it.attachment).collect()
     }
 
     /// Makes the checksums of the plexes invalid that were detached in `before`, and are attached now. They have missed changes.
