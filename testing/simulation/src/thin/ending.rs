@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use block::simulation::{SimDevice, Stop};
 use volume_manager::Volume;
+use volume_manager::config::QueuedWork;
+use volume_manager::pool::jobs::{self, JobControl};
 use volume_manager::pool::{devices, thin};
 
 use super::check;
@@ -124,8 +126,11 @@ pub async fn run(life: &Life) {
 /// The end of a history with silent faults. Damage may stay, so no space is counted.
 pub async fn after_damage(life: &Life) {
     life.stage.is_calm.set(true);
-    life.wait_for("all jobs end", async || curable_weakness(life).await)
-        .await;
+    let obstacle = async || {
+        cancel_impossible_evacuations(life).await;
+        curable_weakness(life).await
+    };
+    life.wait_for("all jobs end", obstacle).await;
     for operator in life
         .numbers()
         .into_iter()
@@ -156,6 +161,26 @@ pub async fn after_damage(life: &Life) {
             .map(|it| it.record().name.clone())
     };
     life.wait_for("all regions are clean", dirty).await;
+}
+
+/// Cancels each queued evacuation of a volume that has a copy on every disk, and opens its disk to new data again. Otherwise such
+/// a job waits until an operator adds a disk.
+async fn cancel_impossible_evacuations(life: &Life) {
+    for record in life.pool.volumes().iter().map(|it| it.record()) {
+        let is_everywhere = record.job.is_none() && record.plexes.len() >= life.plan.disks;
+        for queued in record.waiting_jobs().filter(|_| is_everywhere) {
+            if matches!(queued.work, QueuedWork::Leave { .. }) {
+                let id = Some(queued.job.uuid);
+                if jobs::control_of(&life.pool, &record.name, id, JobControl::Cancel)
+                    .await
+                    .is_ok()
+                {
+                    life.count("cancel an impossible evacuation");
+                    life.reopen_devices().await;
+                }
+            }
+        }
+    }
 }
 
 pub async fn free_bytes(life: &Life) -> u64 {

@@ -8,7 +8,8 @@ pub enum MoveError {
     /// The data would lose a good copy.
     #[error(
         "the data's new place, {target}, has fewer good copies than its old one, and so has all that is written there: bring back \
-         or replace the device that `ringfence device list` shows as failed or missing"
+         or replace the device that `ringfence device list` shows as failed or missing; if a device is being evacuated, add \
+         another one, or cancel the evacuation and run `ringfence device online NAME`"
     )]
     FewerCopies {
         /// The slab or the volume.
