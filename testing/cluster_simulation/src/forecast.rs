@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::{Context, Error, Result, ensure};
+use anyhow::{Context, Result, ensure};
 use futures_lite::future::or;
 use random::Random;
 use serde_json::json;
@@ -27,10 +27,7 @@ pub async fn wait_until_served(world: &World) -> Result<()> {
     {
         site.wait_until_open().await?;
     }
-    eventually("the guests are served", async || {
-        guests::served(world).await.map_err(Error::msg)
-    })
-    .await
+    guests::each_is_served(world).await
 }
 
 /// Takes the pool at its word, perhaps while one link has a lasting fault. No other fault may occur meanwhile.

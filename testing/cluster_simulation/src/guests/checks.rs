@@ -1,6 +1,6 @@
 //! The checks that a history asks for: that the guests are served, and that whole volumes have the right data.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Error, Result, ensure};
 
 use super::access::Gate;
 use super::content::{Content, Instants};
@@ -19,12 +19,32 @@ fn disks_to_serve(world: &World) -> impl Iterator<Item = Disk> {
 
 /// Tries once whether each guest that is not fenced can use each disk. No fence or registration may be waiting either.
 pub async fn served(world: &World) -> Result<(), String> {
+    others_are_served(world, &mut Vec::new()).await
+}
+
+/// Waits until each guest has passed the check of [`served`] on each disk. They need not pass in the same round, because the
+/// guests keep fencing each other, and over a bad cable one of them is nearly always waiting for that.
+pub async fn each_is_served(world: &World) -> Result<()> {
+    let mut passed = Vec::new();
+    let check = async || {
+        others_are_served(world, &mut passed)
+            .await
+            .map_err(Error::msg)
+    };
+    eventually("the guests are served", check).await
+}
+
+/// [`served`] for the guests and disks that have not `passed` yet. It adds those that pass.
+async fn others_are_served(world: &World, passed: &mut Vec<(usize, Place)>) -> Result<(), String> {
     for disk in disks_to_serve(world) {
         let Some(_activity) = disk.try_activity() else {
             continue;
         };
         for guest in 0..GUESTS {
             let (place, standing) = (disk.place(), disk.standing(guest));
+            if passed.contains(&(guest, place.clone())) {
+                continue;
+            }
             if !standing.is_admitted() && !standing.has(Gate::Closed) {
                 return Err(format!(
                     "vm{guest} on volume {place} is waiting: {standing:?}"
@@ -33,6 +53,7 @@ pub async fn served(world: &World) -> Result<(), String> {
             disk.probe(guest)
                 .await
                 .map_err(|refusal| format!("vm{guest} on volume {place}: {refusal}"))?;
+            passed.push((guest, place));
         }
     }
     Ok(())

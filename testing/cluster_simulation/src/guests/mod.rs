@@ -28,7 +28,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 pub use acknowledged::{Acknowledged, Served};
-pub use checks::{finish, read_volume, served};
+pub use checks::{each_is_served, finish, read_volume, served};
 pub use content::{Content, Instants, is_guest_data};
 pub use disk::{Disk, Excuse, attach, attach_paused};
 use futures_lite::future;

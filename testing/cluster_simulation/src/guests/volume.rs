@@ -28,7 +28,7 @@ pub(super) const TRANSFER_BYTES: u64 = 1 << 20;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const PATIENCE: Duration = Duration::from_secs(30);
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
     pub site: usize,
     pub tenant: Option<String>,
