@@ -90,7 +90,7 @@ pub fn judge(server: &Facts) -> Remedy {
 pub enum Switch {
     /// Nothing points at the successor's cable.
     Proceed,
-    /// The successor's link has lost packets a moment ago. A switch does not begin, but one that has begun continues.
+    /// The successor's link has lost packets lately. A switch does not begin, but one that has begun continues.
     Delay,
     /// The successor's link keeps losing packets. The active server keeps the pool.
     Abandon,
@@ -101,9 +101,9 @@ pub fn judge_switch(successor: Quality, others: &[Quality]) -> Switch {
     // If all links lose packets, the active server's own cable may be at fault, and the switch is the remedy.
     if others.iter().all(|it| it.has_trouble || it.has_lost_lately) {
         Switch::Proceed
-    } else if successor.is_failing || successor.is_lossy {
+    } else if successor.is_failing || successor.is_lossy && successor.has_trouble {
         Switch::Abandon
-    } else if successor.has_trouble {
+    } else if successor.has_trouble || successor.is_lossy {
         Switch::Delay
     } else {
         Switch::Proceed
@@ -172,7 +172,8 @@ mod tests {
             ..Quality::default()
         };
         let (well, troubled) = (link(false, false, false), link(true, false, false));
-        let (failing, lossy) = (link(true, true, false), link(false, false, true));
+        let (failing, lossy) = (link(true, true, false), link(true, false, true));
+        let mended = link(false, false, true);
         #[rustfmt::skip]
         let table: [(_, _, &[_], _); _] = [
             // what                                     successor  others          switch
@@ -181,8 +182,9 @@ mod tests {
             ("the successor has just lost packets",     troubled,  &[well],        Switch::Delay),
             ("it has lost them for seconds",            failing,   &[well],        Switch::Abandon),
             ("it loses them again and again",           lossy,     &[well],        Switch::Abandon),
+            ("it has lost them, but not just now",      mended,    &[well],        Switch::Delay),
             ("the active server's cable is bad",        failing,   &[troubled],    Switch::Proceed),
-            ("the same, with few samples",              failing,   &[lossy],       Switch::Proceed),
+            ("the same, with few samples",              failing,   &[mended],      Switch::Proceed),
             ("two cables are bad, but not its own",     failing,   &[lossy, well], Switch::Abandon),
             ("two servers without a witness",           failing,   &[],            Switch::Proceed),
         ];

@@ -63,7 +63,7 @@ impl ActiveServer {
         let refusal = |why: &str| {
             Failure::refused(format!("{to} cannot serve the pool: {why}")).advise(match why {
                 LOSES_PACKETS => format!(
-                    "check the cable, the network card and the switch port of {to}, and try again"
+                    "check the cable, the network card and the switch port of {to}, and then those of {}", self.name()
                 ),
                 _ => "'ringfence server list' shows when it can".to_owned(),
             })
