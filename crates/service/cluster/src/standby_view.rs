@@ -17,6 +17,9 @@ use crate::{addresses, talk};
 /// When no server has been active for this long, the warning becomes critical. A takeover needs less time.
 const TAKEOVER: Duration = Duration::from_secs(10);
 
+/// How long after a switch a standby may need to see the heartbeat and the notice of the new active server.
+pub const SUCCESSOR_PATIENCE: Duration = Duration::from_secs(2);
+
 /// The state of a standby, as operators' commands see it.
 #[derive(Clone, Debug, Default)]
 pub struct View {
@@ -208,6 +211,17 @@ impl View {
         health
     }
 
+    /// Whether a command that has waited since `begun` should wait on for the new active server. That server may already be
+    /// active, although this standby has not seen its heartbeat. Or the standby has read no notice since its restart, and so
+    /// knows only the server's host name. `is_member` says whether a computer of the pool has a name.
+    pub fn awaits_successor(&self, begun: Instant, is_member: impl Fn(&str) -> bool) -> bool {
+        let since = match self.is_served {
+            true => (self.serving.as_deref()).and_then(|it| (!is_member(it)).then_some(begun)),
+            false => self.unserved_since.map(|(at, _)| at),
+        };
+        since.is_some_and(|at| at.elapsed() < SUCCESSOR_PATIENCE)
+    }
+
     /// Records that an operator has declared these servers to be off.
     ///
     /// # Errors
@@ -311,5 +325,25 @@ mod tests {
         assert!(view.call_dead(&["b".to_owned()]).is_err());
         view.call_dead(&dead).unwrap();
         assert_eq!(view.dead, BTreeSet::from(dead));
+    }
+
+    #[test]
+    fn a_command_waits_briefly_until_the_new_active_server_has_its_name_in_the_pool() {
+        let awaits = |serving: Option<&str>, since: Instant| {
+            let view = View {
+                serving: serving.map(str::to_owned),
+                is_served: serving.is_some(),
+                unserved_since: serving.is_none().then(|| (since, Timestamp::now())),
+                ..View::default()
+            };
+            view.awaits_successor(since, |name| name == "b")
+        };
+        // This time stays recent, however slowly the test runs.
+        let recently = Instant::now() + Duration::from_secs(3600);
+        let long_ago = Instant::now().checked_sub(SUCCESSOR_PATIENCE).unwrap();
+        assert!(!awaits(Some("b"), recently));
+        for serving in [None, Some("host-of-b")] {
+            assert!(awaits(serving, recently) && !awaits(serving, long_ago));
+        }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ::credentials::Credentials;
 use api::commands;
@@ -17,7 +17,7 @@ use cluster::local_disks::probe::Probes;
 use cluster::local_disks::unserved;
 use cluster::maintenance::{Action, check_accepts, names_in};
 use cluster::standby::{Orders, PoolOpener};
-use cluster::standby_view::{View, Votes};
+use cluster::standby_view::{SUCCESSOR_PATIENCE, View, Votes};
 use cluster::talk::Ask;
 use daemon_process::signals::Order;
 use disks::device_list::DeviceList;
@@ -33,9 +33,6 @@ use super::operations::stream_events;
 use super::witness_handler::{leave_local_disks, metrics_without_pool, status_without_pool};
 use crate::credentials::handles_credentials;
 use crate::locked_disks::LockedDisks;
-
-/// How long after a switchover this server may need to see the heartbeat of the new active server.
-const SUCCESSOR_PATIENCE: Duration = Duration::from_secs(2);
 
 /// Handles commands while this server is a standby.
 pub struct StandbyHandler {
@@ -258,17 +255,10 @@ impl StandbyHandler {
         Reply::from_answer(self.pass_on(command.into(), &operator, &mut NoFrames)?)
     }
 
-    /// In a pool of local disks, waits briefly for a new active server if the previous one has only just closed the pool. The new
-    /// server may already be active, although this standby has not seen its heartbeat yet.
+    /// In a pool of local disks, waits briefly until this standby knows the new active server after a switch.
     fn wait_for_successor(&self) {
-        let is_awaited = || {
-            let view = self.view.lock();
-            !view.is_served
-                && view
-                    .unserved_since
-                    .is_some_and(|(at, _)| at.elapsed() < SUCCESSOR_PATIENCE)
-        };
-        while self.links.is_in_pool() && is_awaited() {
+        let (begun, is_member) = (Instant::now(), |name: &str| self.links.peer(name).is_ok());
+        while self.links.is_in_pool() && self.view().awaits_successor(begun, is_member) {
             std::thread::sleep(SUCCESSOR_PATIENCE / 100);
         }
     }
