@@ -235,6 +235,36 @@ fn a_disk_with_the_only_copy_of_a_volume_is_not_failed_for_its_hangs() {
 }
 
 #[test]
+fn a_copy_returns_as_soon_after_its_ninth_bad_sector_as_after_its_first() {
+    let world = SimWorld::seeded(4);
+    world.run(async {
+        let (pool, _, volume) = served(&world, 3).await;
+        let only = pool
+            .volume_create(request("only", 4, 1, &["d1"]))
+            .await
+            .unwrap();
+        let start = only.record().plexes[0].columns[0].extents[0].offset_bytes;
+        world.hard_disk(1, 150_000_000);
+        world.clock().sleep(Duration::from_secs(20)).await;
+        for at in (0..9).map(|it| it * 65536) {
+            world.damage(1, start + at, Damage::LATE);
+            let writing = async {
+                world.clock().sleep(Duration::from_millis(100)).await;
+                volume.write(0, filled(1)).await.unwrap();
+                assert!(
+                    !is_whole(&volume),
+                    "the write has not waited for the bad sector"
+                );
+            };
+            let reading = only.read(at, aligned_buffer(4096));
+            let ((read, _), ()) = futures_lite::future::zip(reading, writing).await;
+            assert!(read.is_err());
+            until(&world, 30, "the copy is back", || is_whole(&volume)).await;
+        }
+    });
+}
+
+#[test]
 fn the_errors_of_a_dead_disk_are_an_outage_and_those_of_a_bad_sector_are_not() {
     let world = SimWorld::seeded(5);
     world.run(async {

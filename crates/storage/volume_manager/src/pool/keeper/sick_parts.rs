@@ -386,6 +386,8 @@ fn take_back<D: BlockDevice>(pool: &Pool<D>, device: &Device<D>, returns: u32) {
         (disk.returns, disk.facts.out) = ((returns, pool.clock.now()), None);
         disk.is_blameless = false;
         drop(disks);
+        // The disk has had its rest. The delays of its copies would add to that, even after a bad sector.
+        (pool.keeper.state).for_each_volume(|known| known.plexes.retry_now());
         pool.keeper.record_event(PoolEvent::DeviceBack {
             device: device.name(),
         });
