@@ -168,7 +168,8 @@ impl<D: BlockDevice> Device<D> {
             whole_blocks(&bytes),
             self.clock.now(),
         );
-        if opened.failed_reads.advise(&range, began) != Advice::Read
+        let failed_reads = &opened.failed_reads;
+        if failed_reads.has_any() && failed_reads.advise(&range, began) != Advice::Read
             || self.late_read_in(&range).is_some()
         {
             return None;
