@@ -258,7 +258,7 @@ impl StandbyHandler {
     /// In a pool of local disks, waits briefly until this standby knows the new active server after a switch.
     fn wait_for_successor(&self) {
         let (begun, is_member) = (Instant::now(), |name: &str| self.links.peer(name).is_ok());
-        while self.links.is_in_pool() && self.view().awaits_successor(begun, is_member) {
+        while self.links.is_in_pool() && self.view.lock().awaits_successor(begun, is_member) {
             std::thread::sleep(SUCCESSOR_PATIENCE / 100);
         }
     }
