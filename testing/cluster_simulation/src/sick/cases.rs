@@ -171,8 +171,8 @@ async fn switch_to_a_bad_cable(world: Rc<World>) -> Result<()> {
         let refused = rack.run("a: server switch b").await.err();
         let said = refused.map(|it| format!("{it:#}")).unwrap_or_default();
         ensure!(
-            said.contains("b cannot serve the pool"),
-            "the switch was not refused: {said}"
+            said.contains("b cannot serve the pool: its link loses packets"),
+            "the switch was not refused for the link: {said}"
         );
         rack.let_guests_work().await
     };

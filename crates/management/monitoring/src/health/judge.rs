@@ -30,6 +30,7 @@ use api::server_path::for_people;
 use api::size::HumanSize;
 pub use checksums::ChecksumFigures;
 use jiff::{SignedDuration, Timestamp};
+pub use local_disks::check_cable;
 pub use servers::Sharing;
 pub use snapshots::{misplaced_store, single_map};
 use tls::validity::WARN_DAYS;

@@ -19,7 +19,7 @@ pub use inspections::{Inspected, Inspections};
 pub use judge::alerts::with_alerts;
 pub use judge::state_directories::own as own_state_directory;
 pub use judge::{
-    ChecksumFigures, Facts, Finding, Sharing, full_missed_list, guests, is_well, judge,
-    keys_shortage, misplaced_store, old_log, single_map,
+    ChecksumFigures, Facts, Finding, Sharing, check_cable, full_missed_list, guests, is_well,
+    judge, keys_shortage, misplaced_store, old_log, single_map,
 };
 pub use memory::Memory;

@@ -9,13 +9,13 @@ use api::model::{FailoverState, ServerStatus};
 use daemon_process::restart;
 use diagnosis::server::{Switch, judge_switch};
 use links::Links;
+use monitoring::health::check_cable;
 use volume_manager::pool::{devices, opening, servers};
 
 use super::LOOK_AGAIN;
 use super::list::unknown;
 use crate::active::ActiveServer;
 use crate::call::Call;
-use crate::local_disks::describe::others;
 use crate::proof::Checked;
 
 /// How long the preparation of a switch may take. Together with [`PROOF_PATIENCE`], it must be less than the time for which a
@@ -56,27 +56,21 @@ impl ActiveServer {
             || self.reports_since().elapsed() < FAULT_PATIENCE
         {
             self.prepare_to_leave()?;
-            self.await_proof(to)?
+            let proven = self.await_proof(to)?;
+            // A bad link causes other problems of the standby, so it is named instead of them.
+            self.check_link(to)?;
+            proven
         } else {
             Err(format!("it is {}", server.state))
         };
-        let refusal = |why: &str| {
-            Failure::refused(format!("{to} cannot serve the pool: {why}")).advise(match why {
-                LOSES_PACKETS => format!(
-                    "check the cable, the network card and the switch port of {to}, and then those of {}", self.name()
-                ),
-                _ => "'ringfence server list' shows when it can".to_owned(),
-            })
-        };
-        let heir = proven.map_err(|why| refusal(&why))?;
+        let heir = proven
+            .map_err(|why| refusal(to, &why).advise("'ringfence server list' shows when it can"))?;
         let servers = self.server_list()?;
         if let Err(failure) = self.record_local_guests() {
             tracing::warn!(%failure, "the next server may not report the guests that lose their disks");
         }
         // Over a link that has just turned bad, the steps since the proof may have taken seconds.
-        if judge_links(&self.parts.links, to) != Switch::Proceed {
-            return Err(refusal(LOSES_PACKETS));
-        }
+        self.check_link(to)?;
         self.parts
             .log
             .record(Event::Server(ServerEvent::ServerSwitched {
@@ -84,8 +78,19 @@ impl ActiveServer {
                 by: operator.clone(),
             }));
         self.hand_over(to, heir);
-        self.watch_successor(to);
+        if self.parts.links.is_in_pool() {
+            self.watch_successor(to);
+        }
         Ok(servers)
+    }
+
+    /// Refuses a switch to the server `to` while its link loses packets.
+    fn check_link(&self, to: &str) -> Result<(), Failure> {
+        if judge_links(&self.parts.links, to) == Switch::Proceed {
+            return Ok(());
+        }
+        let advice = format!("{}, and then those of {}", check_cable(to), self.name());
+        Err(refusal(to, LOSES_PACKETS).advise(advice))
     }
 
     /// Abandons the switch if the cable of the successor `to` turns bad while this server closes the pool. The close would wait
@@ -219,9 +224,11 @@ impl ActiveServer {
 
 /// What the links of a pool of local disks say about a switch to the server `to`.
 fn judge_links(links: &Links, to: &str) -> Switch {
-    let rest = others(links).into_iter().filter(|it| it != to);
-    judge_switch(
-        links.quality(to),
-        &Vec::from_iter(rest.map(|it| links.quality(&it))),
-    )
+    let mut others = links.qualities();
+    let successor = others.remove(to).unwrap_or_default();
+    judge_switch(successor, &Vec::from_iter(others.into_values()))
+}
+
+fn refusal(to: &str, why: &str) -> Failure {
+    Failure::refused(format!("{to} cannot serve the pool: {why}"))
 }

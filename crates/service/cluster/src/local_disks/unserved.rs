@@ -5,6 +5,7 @@ use api::health::{Level, Problem};
 use api::model::{Computer, Reachability};
 use jiff::Timestamp;
 use links::{Links, Peer};
+use monitoring::health::check_cable;
 
 use crate::local_disks::describe::{others, reachability, role};
 use crate::local_disks::probe::Probes;
@@ -49,14 +50,12 @@ pub fn computers(links: &Links, probes: &Probes, votes: &Votes) -> Vec<Computer>
 /// Returns a problem for the standby `name` if its links to all other computers lose packets. The standby reports this itself,
 /// because the active server's report may not reach it.
 pub fn lossy_cable(links: &Links, name: &str, since: Timestamp) -> Option<Problem> {
-    let others = others(links);
-    (others.len() >= 2 && others.iter().all(|it| links.quality(it).is_lossy)).then(|| Problem {
+    let others = links.qualities();
+    (others.len() >= 2 && others.values().all(|it| it.is_lossy)).then(|| Problem {
         id: format!("link-bad:{name}"),
         level: Level::Warning,
         what: format!("the links of {name} to all other computers lose packets"),
-        advice: Some(format!(
-            "check the cable, the network card and the switch port of {name}"
-        )),
+        advice: Some(check_cable(name)),
         since,
     })
 }
@@ -69,11 +68,10 @@ pub fn advice(links: &Links, probes: &Probes, votes: &Votes) -> Option<String> {
     }
     let others = others(links);
     if others.iter().any(|it| links.quality(it).is_lossy) {
-        return Some(
-            "its links lose packets: check the cable, the network card and the switch port of this server; the others may serve the \
-             pool without it"
-                .to_owned(),
-        );
+        let check = check_cable("this server");
+        return Some(format!(
+            "its links lose packets: {check}; the others may serve the pool without it"
+        ));
     }
     let is_silent = |name: &&String| probes.of(name).is_none_or(|found| !found.answers());
     let silent: Vec<&str> = others

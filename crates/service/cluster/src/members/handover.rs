@@ -42,11 +42,7 @@ struct Connections {
 
 impl keeper::Connections for Connections {
     fn qualities(&self) -> BTreeMap<String, Quality> {
-        let all = self.links.roster().into_iter().flat_map(|it| it.computers);
-        let others = all.filter(|it| it.name != self.name);
-        others
-            .map(|it| (it.name.clone(), self.links.quality(&it.name)))
-            .collect()
+        self.links.qualities()
     }
 
     fn has_spare_link(&self, computer: &str) -> bool {

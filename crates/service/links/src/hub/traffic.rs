@@ -72,6 +72,16 @@ impl Links {
             .quality(computer, |link| used.is_empty() || used.contains(link))
     }
 
+    /// The [quality](Links::quality) of the links to each other computer, by its name. It is empty without local disks.
+    pub fn qualities(&self) -> BTreeMap<String, Quality> {
+        let (me, roster) = (self.me(), self.roster());
+        let computers = roster.into_iter().flat_map(|it| it.computers);
+        let others = computers.filter(|it| Some(it) != me.as_ref());
+        others
+            .map(|it| (it.name.clone(), self.quality(&it.name)))
+            .collect()
+    }
+
     /// The use and the quality of one link of `peer`.
     pub fn link_use(&self, peer: &Peer, link: &SocketAddr) -> LinkUse {
         // A connection that a witness has opened does not come from the port at which the witness listens. So such a connection

@@ -25,7 +25,8 @@ fn down(computer: &Computer) -> String {
     Vec::from_iter(down.map(|link| link.address.to_string())).join(", ")
 }
 
-pub(super) fn check_cable(name: &str) -> String {
+/// The advice for a computer whose links lose packets.
+pub fn check_cable(name: &str) -> String {
     format!("check the cable, the network card and the switch port of {name}")
 }
 
