@@ -338,6 +338,11 @@ impl<D: BlockDevice> Layout<D> {
         self.devices_of(position).map(Device::abandoned).sum()
     }
 
+    /// Whether an abandoned operation is still running on the devices of any plex.
+    pub(super) fn has_abandoned(&self) -> bool {
+        self.plexes.iter().any(|it| self.abandoned(it.position) > 0)
+    }
+
     /// Call this after an operation on these devices was abandoned. It counts a hang for each device on which it is still
     /// running, and returns their names.
     pub(super) fn count_hangs(&self, devices: impl Iterator<Item = usize>) -> Vec<String> {

@@ -244,22 +244,26 @@ impl<D: BlockDevice> Mirror<D> {
         table: &Table,
         leaves: Range<u64>,
     ) -> Result<(), VolumeError> {
-        let mut waited = Duration::ZERO;
+        let mut deadline = None;
         loop {
             let Err(error) = self.write_back_within(table, leaves.clone()).await else {
                 return Ok(());
             };
-            let failed = match error {
+            let (failed, is_slow) = match error {
                 SyncError::Volume(error) => return Err(error),
-                SyncError::Failed(ref failed) => Vec::from_iter(failed.iter().map(|it| it.0)),
-                // The operations may end, and then nobody detaches the copy.
-                SyncError::Abandoned(_) if waited < DETACH_LIMIT => {
-                    self.clock.sleep(ABANDONED_CHECK).await;
-                    waited += ABANDONED_CHECK;
-                    continue;
-                }
-                SyncError::Abandoned(_) | SyncError::NoCopy(_) => Vec::new(),
+                SyncError::Failed(ref failed) => (
+                    Vec::from_iter(failed.iter().map(|it| it.0)),
+                    self.layout()?.has_abandoned(),
+                ),
+                SyncError::Abandoned(_) => (Vec::new(), true),
+                SyncError::NoCopy(_) => (Vec::new(), false),
             };
+            // A slow copy may not be detached at all, because its operations end or because it is the last current one.
+            let now = self.clock.now();
+            if is_slow && now < *deadline.get_or_insert(now + DETACH_LIMIT) {
+                self.clock.sleep(ABANDONED_CHECK).await;
+                continue;
+            }
             let detached = self.clock.at_most(DETACH_LIMIT, self.detached(&failed));
             if failed.is_empty() || detached.await != Some(true) {
                 return Err(VolumeError::NotServed {

@@ -374,7 +374,7 @@ impl<D: BlockDevice> Mirror<D> {
         if !targets.is_empty() {
             if let Err(error) = self.copy_checksums(tracker, regions).await {
                 // A disk that still works on an operation may only be slow, so the regions wait for another attempt.
-                if (layout.plexes.iter()).any(|it| layout.abandoned(it.position) > 0) {
+                if layout.has_abandoned() {
                     return Err(error);
                 }
                 // Data is rescued from a failing disk even if its checksums cannot be.

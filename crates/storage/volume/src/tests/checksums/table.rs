@@ -392,6 +392,25 @@ fn a_block_is_marked_when_an_abandoned_operation_on_its_disk_has_ended() {
     });
 }
 
+#[test]
+fn a_block_is_marked_although_a_copy_stalls_that_cannot_be_detached() {
+    let lab = written(2);
+    lab.world.run(async {
+        // No keeper runs, so the copy stays attached, as the last current one does.
+        let (_devices, volume) = lab.volume(false).await;
+        let stall = Effect::Hang(Some(std::time::Duration::from_secs(7)));
+        let fault = Fault::new(stall).on(Operations::CHANGES).once();
+        lab.world.inject(0, fault.range(page(2).start..page(4).end));
+        crate::damage::MarksDamage::mark_damaged(volume.mirror(), block_at(AT))
+            .await
+            .unwrap();
+    });
+    let lab = lab.after(Stop::PowerCut, 1);
+    lab.world.run(async {
+        assert!(is_refused(&lab.volume(false).await.1, AT).await);
+    });
+}
+
 ::damage::also_unreadable! {
     lost_checksums_are_reported_and_computed_again,
     a_copy_gets_its_checksums_back_from_the_other,
