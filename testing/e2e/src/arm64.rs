@@ -21,10 +21,7 @@ const EMULATOR: &str = "qemu-aarch64-static";
 pub fn run(context: &Context) -> Result<String> {
     let folder = context.folder("arm64")?;
     let package = "xtask package --profile dev --architecture arm64";
-    let made = run_within(
-        &mut cargo(&Vec::from_iter(package.split(' '))),
-        2 * CARGO_LIMIT,
-    )?;
+    let made = run_within(&mut cargo(&Vec::from_iter(package.split(' '))), CARGO_LIMIT)?;
     let ending_with = |end: &'static str| made.lines().filter(move |it| it.ends_with(end));
     let root = folder.join("root");
     for deb in ending_with("_arm64.deb") {

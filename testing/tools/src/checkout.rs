@@ -10,8 +10,8 @@ use serde_json::Value;
 use crate::architecture::Architecture;
 use crate::process::{command, finish, run, run_shown, run_within, succeeds, tail};
 
-/// How long a command of cargo may take. The longest is the release build.
-pub const CARGO_LIMIT: Duration = Duration::from_secs(3600);
+/// Ends a command of cargo that hangs. The longest is `cargo xtask package`, which takes almost an hour on two processors.
+pub const CARGO_LIMIT: Duration = Duration::from_secs(2 * 3600);
 
 /// The root of the checkout.
 pub fn root() -> &'static Path {
