@@ -279,8 +279,11 @@ impl<D: BlockDevice> Store<D> {
 
     /// Keeps a damaged block from hiding a torn save. Such a block keeps the rest of its slot from being verified.
     ///
-    /// If the volume still has that block, the slot can be verified with it. Otherwise a block is certain only if the slot and
-    /// the volume agree on it. The others are marked as damaged.
+    /// The volume's chunk differs from the entry. If a write has changed it, the save was complete. But damage may have changed
+    /// it instead, and after a crash such damage can pass the volume's checksums.
+    ///
+    /// If the volume still has the damaged block, the slot can be verified with it. Otherwise a block is certain only if the slot
+    /// and the volume agree on it. The others are marked as damaged.
     async fn mark_unproven_blocks(
         &self,
         owner: &Snapshots<impl Layer, D>,
@@ -296,7 +299,12 @@ impl<D: BlockDevice> Store<D> {
             // A mark is permanent, and the absent copy may have the whole slot intact.
             return Ok(());
         }
-        let present = self.old_content(owner, entry.chunk).await?.data;
+        let present = self.old_content(owner, entry.chunk).await?;
+        let slot = self.offset_of(entry.slot)..self.offset_of(entry.slot + 1);
+        if present.damaged.is_empty() && !mirror.was_dirty_at_opening(&slot) {
+            return Ok(());
+        }
+        let present = present.data;
         let within = |bytes: &Range<u64>| bytes.start as usize..bytes.end as usize;
         for bytes in saved.damaged.iter().map(within) {
             saved.data[bytes.clone()].copy_from_slice(&present[bytes]);
@@ -306,9 +314,7 @@ impl<D: BlockDevice> Store<D> {
             let blocks = starts.map(|at| at..at + BLOCK_BYTES);
             let differing = blocks.filter(|it| saved.data[within(it)] != present[within(it)]);
             let unproven = merged(differing);
-            mirror
-                .mark_all_damaged(self.offset_of(entry.slot), &unproven)
-                .await?;
+            mirror.mark_all_damaged(slot.start, &unproven).await?;
         }
         Ok(())
     }

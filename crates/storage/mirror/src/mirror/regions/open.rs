@@ -166,6 +166,7 @@ impl<D: BlockDevice> RegionTracker<D> {
                 is_in_doubt,
             );
         }
+        tracker.note_opened();
         if !uniform {
             tracker.write_or_leave().await;
         }

@@ -19,6 +19,8 @@ pub(super) struct Unsettled {
     all: Ranges,
     /// The checksums may be older or newer than the data.
     in_doubt: Ranges,
+    /// What `all` was when the volume was opened. Settling does not change it.
+    at_opening: Ranges,
     /// The blocks of `all` that a guest's read has found equal on all plexes.
     equal: Ranges,
     /// The blocks of otherwise settled chunks that no plex could read.
@@ -63,9 +65,16 @@ impl<D> RegionTracker<D> {
         self.mark_unsettled(bytes, false);
     }
 
+    /// Remembers the unsettled bytes for [`Mirror::was_dirty_at_opening`].
+    pub(super) fn note_opened(&self) {
+        let state = &mut *self.to_settle.lock();
+        state.at_opening = state.all.clone();
+    }
+
     /// Takes over what the tracker for another size has not settled.
     pub(super) fn inherit_unsettled(&self, old: &RegionTracker<D>, size_bytes: u64) {
         let (old, whole) = (old.to_settle.lock(), 0..size_bytes);
+        self.to_settle.lock().at_opening = old.at_opening.clone();
         for range in old.all.within(&whole).chain(old.unread.within(&whole)) {
             self.mark_unsettled(&range, false);
         }
@@ -190,6 +199,12 @@ impl<D: BlockDevice> Mirror<D> {
     /// Whether settling has chunks left that it has not tried to read.
     pub fn is_settling(&self) -> bool {
         self.tracker.load_full().is_some_and(|it| it.is_settling())
+    }
+
+    /// Whether a part of a range was dirty when the volume was opened. If not, the last stop has interrupted no write there.
+    pub fn was_dirty_at_opening(&self, range: &Range<u64>) -> bool {
+        let tracker = self.tracker.load_full();
+        tracker.is_some_and(|it| touches(&it.to_settle.lock().at_opening, range))
     }
 
     /// The exact bytes of [`Mirror::in_doubt`].

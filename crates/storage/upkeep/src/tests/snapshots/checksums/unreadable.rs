@@ -193,7 +193,9 @@ fn overwriting_a_bad_sector_costs_the_snapshots_that_block() {
 fn a_bad_sector_in_the_store_costs_the_snapshot_that_block_or_its_chunk() {
     each_case(&["d0"], &[false, true], async |case, damage| {
         case.take("s").await;
-        case.v.write(BAD, numbered(2, PAGE)).await.unwrap();
+        // The volume then has none of the saved blocks, so it cannot confirm the intact ones.
+        let chunk = BAD / CHUNK * CHUNK;
+        case.v.write(chunk, numbered(2, CHUNK)).await.unwrap();
         case.until_idle().await;
         let store = case.v.loaded_store().await.unwrap();
         let is_bad = |it: &SavedDamage| matches!(it, SavedDamage::Data(_, at) if at.start == BAD);
@@ -209,11 +211,12 @@ fn a_bad_sector_in_the_store_costs_the_snapshot_that_block_or_its_chunk() {
                 case.world.damage(disk, at, damage);
             }
         }
+        case.pool.close().await.unwrap();
         case.after_restart(async |case| {
             case.pass(130).await;
             let lost = match case.v.record().checksums {
                 Some(_) => BAD..BAD + PAGE,
-                None => BAD / CHUNK * CHUNK..BAD.next_multiple_of(CHUNK),
+                None => chunk..chunk + CHUNK,
             };
             let lost = Vec::from_iter(lost.step_by(PAGE as usize));
             assert_eq!(damaged_in(&case.v, "s").await, lost);
@@ -245,6 +248,23 @@ fn a_bad_sector_in_the_store_does_not_hide_a_torn_save() {
     after_torn_save(async |case| {
         assert_eq!(damaged_in(&case.v, "s").await, [0, PAGE, 2 * PAGE]);
         assert_eq!(case.states(), [SnapshotState::Good]);
+    });
+}
+
+#[test]
+fn a_bad_sector_in_the_store_does_not_hide_a_torn_save_if_the_volume_looks_intact() {
+    summed(1, 1, &["d0"], async |case| {
+        case.take("s").await;
+        // To the next start, this write looks like damage to which settling has given checksums.
+        case.v.write(PAGE, numbered(2, PAGE)).await.unwrap();
+        let (store, slot) = (case.store(), 2 * CHUNK);
+        store.write(slot, numbered(9, PAGE)).await.unwrap();
+        let (disk, at) = case.place(&store, Area::Public { plex: 0 }, slot + 2 * PAGE);
+        case.world.damage(disk, at, Damage::PROMPT);
+        case.after_restart(async |case| {
+            assert_eq!(damaged_in(&case.v, "s").await, [0, PAGE, 2 * PAGE]);
+        })
+        .await;
     });
 }
 
