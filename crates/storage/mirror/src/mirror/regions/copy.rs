@@ -19,6 +19,7 @@ use std::cell::{Cell, RefCell};
 use std::convert::identity;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use futures_lite::future::zip;
 use futures_util::{StreamExt, stream};
@@ -43,6 +44,9 @@ pub const CHUNK_BYTES: u64 = 1 << 20;
 pub(super) const BLOCK_BYTES: u64 = 4096;
 /// How many chunks of one region ask the pace for a permit at the same time.
 const TOGETHER: usize = 8;
+/// How often filled regions stay stale because a disk is late with their checksums. The keeper doubles its delay each time, so
+/// that takes up to four minutes.
+const LATE_CHECKSUM_COPIES: u64 = 8;
 
 /// What was done for a region.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -373,12 +377,17 @@ impl<D: BlockDevice> Mirror<D> {
             layout.select_slots(|slot| regions.iter().any(|region| slot.copying.get(*region)));
         if !targets.is_empty() {
             if let Err(error) = self.copy_checksums(tracker, regions).await {
-                // A disk that still works on an operation may only be slow, so the regions wait for another attempt.
-                if layout.has_abandoned() {
+                // A disk that still works on an operation may only be slow, so the regions wait for another attempt. But it may
+                // also refuse each attempt slowly.
+                if layout.has_abandoned()
+                    && tracker.late_checksum_copies.fetch_add(1, Relaxed) < LATE_CHECKSUM_COPIES
+                {
                     return Err(error);
                 }
                 // Data is rescued from a failing disk even if its checksums cannot be.
                 tracing::warn!(volume = self.record().name, %error, "a copy was filled without its checksums");
+            } else {
+                tracker.late_checksum_copies.store(0, Relaxed);
             }
             // Flush the sources too. A write from before the volume had a log is in no log. If a crash lost it on the source
             // but not in the copy, the plexes would differ unnoticed.

@@ -141,6 +141,8 @@ pub struct RegionTracker<D> {
     futile_sweeps: AtomicU64,
     /// So many more chunks are copied without comparing them first.
     uncompared_chunks: AtomicU64,
+    /// How many attempts in a row to give a filled plex its checksums have failed because a disk was late.
+    late_checksum_copies: AtomicU64,
     pub(super) unsettled: AtomicRegions,
     pub(super) in_doubt: AtomicRegions,
     /// The exact bytes of those two sets.
@@ -169,6 +171,7 @@ impl<D> RegionTracker<D> {
             wants_room: AtomicBool::new(false),
             futile_sweeps: AtomicU64::new(0),
             uncompared_chunks: AtomicU64::new(0),
+            late_checksum_copies: AtomicU64::new(0),
             unsettled: AtomicRegions::new(&none),
             in_doubt: AtomicRegions::new(&none),
             to_settle: Mutex::default(),

@@ -106,6 +106,29 @@ fn data_is_copied_from_a_disk_that_refuses_its_checksums() {
 }
 
 #[test]
+fn data_is_copied_from_a_disk_that_refuses_its_checksums_slowly() {
+    let lab = written(2);
+    wipe(&lab, 1, 0..5);
+    lab.world.run(async {
+        let (_devices, volume) = lab.volume(false).await;
+        let (mirror, mut stale) = (volume.mirror(), Regions::new(9, false));
+        stale.set(5);
+        mirror.mark_stale(plex_uuid(1), &stale).await.unwrap();
+        mirror.sync_region(5, &Unpaced).await.unwrap();
+        let fault = Fault::new(Effect::HangAndLoss(2 * HANG_LIMIT)).on(Operations::CHANGES);
+        lab.world.inject(0, fault.range(page(0).start..page(4).end));
+        let mut attempts = 1;
+        while mirror.finish(&[5]).await.is_err() {
+            attempts += 1;
+            assert!(attempts < 20, "the copy never becomes valid");
+            lab.world.clock().sleep(6 * HANG_LIMIT).await;
+        }
+        assert!(attempts > 1);
+        assert_eq!(mirror.stale_count(plex_uuid(1)), 0);
+    });
+}
+
+#[test]
 fn a_directory_that_only_the_cache_has_is_stored_again() {
     let lab = written(1);
     lab.world.run(async {
