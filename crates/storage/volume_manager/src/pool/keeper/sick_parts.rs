@@ -387,7 +387,11 @@ fn take_back<D: BlockDevice>(pool: &Pool<D>, device: &Device<D>, returns: u32) {
         disk.is_blameless = false;
         drop(disks);
         // The disk has had its rest. The delays of its copies would add to that, even after a bad sector.
-        (pool.keeper.state).for_each_volume(|known| known.plexes.retry_now());
+        for record in pool.volumes_and_stores().iter().map(|it| it.record()) {
+            if record.plexes.iter().any(|it| it.is_on(device.uuid())) {
+                pool.keeper.volume(record.uuid).plexes.retry_now();
+            }
+        }
         pool.keeper.record_event(PoolEvent::DeviceBack {
             device: device.name(),
         });
