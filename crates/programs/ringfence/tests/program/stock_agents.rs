@@ -125,9 +125,14 @@ fn a_fence_covers_the_volumes_that_are_only_granted_to_the_domain() {
     run(&daemon, "fence web vm1");
     assert_eq!(writes(&mut first), [false; 2]);
     run(&daemon, &format!("grant early {} rw", name(1)));
+    let refusal = daemon.fails(6, &["grant", "early", "domain:web", "--remove"]);
+    assert!(refusal.contains("grant early domain:web none"), "{refusal}");
     run(&daemon, "grant early domain:web none");
     assert_eq!(writes(&mut first), [false; 2]);
     run(&daemon, "grant early domain:web rw");
+    // The fenced member has no other grant on this volume.
+    run(&daemon, "grant late domain:web ro");
+    run(&daemon, "grant late domain:web --remove");
     run(&daemon, "grant late domain:web rw");
     assert_eq!(
         [writes(&mut first), writes(&mut second)],

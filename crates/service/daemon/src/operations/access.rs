@@ -27,6 +27,7 @@ use super::Operations;
 use crate::audit::{Audit, key_text};
 use crate::certificates::Certificates;
 use crate::domains::Domains;
+use crate::domains::policy::names_to_fence;
 use crate::explain::explain;
 use crate::locks::ChangeLocks;
 use crate::lookup;
@@ -227,6 +228,7 @@ impl AccessOps {
         let _shared = self.locks.shared()?;
         let held = self.serving.hold_named(name)?;
         self.check_mailbox(held.volume(), operator)?;
+        self.check_fence_stays(held.volume(), &initiator)?;
         let _acting = self.audit.acting(name, operator);
         let before = grants_of(held.volume()).grants;
         let exists = before.iter().any(|grant| grant.initiator == initiator);
@@ -254,6 +256,35 @@ impl AccessOps {
             );
         }
         Ok(grants_of(&volume))
+    }
+
+    /// Refuses to remove the grant to a domain if a fenced member has another grant. A fence covers a volume outside the domain
+    /// only through the domain's grant.
+    fn check_fence_stays(&self, volume: &PoolVolume<Disk>, grantee: &str) -> Result<(), Failure> {
+        let record = volume.record();
+        let running = match Grantee::parse(grantee) {
+            Grantee::Domain(name) if record.grants.contains_key(grantee) => self.domains.find(name),
+            _ => return Ok(()),
+        };
+        let domain = running.ok().map(|it| it.domain());
+        let Some(domain) = domain.filter(|it| !it.volumes.contains(&record.uuid)) else {
+            return Ok(());
+        };
+        let has_grant = |member: &&String| {
+            let initiators = names_to_fence(&domain, member);
+            (initiators.iter()).any(|it| record.access_of(it) != Access::None)
+        };
+        let Some(member) = domain.state.fenced.keys().find(has_grant) else {
+            return Ok(());
+        };
+        Err(Failure::wrong_state(format!(
+            "{member} is fenced in domain {}, and its other grant would let it access {} again",
+            domain.name, record.name
+        ))
+        .advise(format!(
+            "to end the domain's access and keep the fence, run: {}",
+            advice::command!("grant {} {} none", record.name, grantee)
+        )))
     }
 
     /// Refuses a token with the role `volumes` if `volume` is the mailbox of a fence domain. That role must not change the grants
