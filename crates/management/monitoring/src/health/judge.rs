@@ -35,6 +35,7 @@ pub use servers::Sharing;
 pub use snapshots::{misplaced_store, single_map};
 use tls::validity::WARN_DAYS;
 use volume_manager::config::StoreKind;
+use volume_manager::pool::LEFT_BEHIND;
 use volume_manager::pool::keeper::{KEYS_COPY_BYTES, KeysShortage, LiteralGrant};
 
 use super::Step;
@@ -409,6 +410,12 @@ fn device(device: &Device) -> Vec<Finding> {
     let said = |verb: &str| format!("device {name} {verb} ({reason})");
     let one = |kind: &str, level, what| Finding::new(kind, name, level, what);
     found.extend(match device.state {
+        DeviceStatus::Failed if device.role == DeviceRole::Witness && device.server.is_some() && reason == LEFT_BEHIND => {
+            Some(one("device-failed", Level::Warning, said("has failed")).advise(format!(
+                "it leaves the pool when no fence domain has it as its quorum device: '{}'",
+                advice::command!("domain quorum DOMAIN --device DEVICE")
+            )))
+        }
         // The file of a witness or a tiebreaker is in a state directory, and has no data.
         DeviceStatus::Failed if device.role == DeviceRole::Witness && device.server.is_some() => {
             Some(one("device-failed", Level::Warning, said("has failed")).advise(format!(

@@ -125,7 +125,7 @@ pub use placement::{DisksBelow, SharedDisk};
 pub use pool_model::recovery::{RecoveryVersion, RecoveryVolume, Surviving, SurvivingVolume};
 pub use quorum::{QUORUM_LIMIT, QUORUM_MAX_BYTES, QuorumError};
 pub use recover_keys::{KeysCopy, KeysInspection, KeysReplicaStatus, KeysVersion};
-pub use recover_pool::{Recovery, RecoveryInfo, Survivor};
+pub use recover_pool::{LEFT_BEHIND, Recovery, RecoveryInfo, Survivor};
 #[cfg(any(test, feature = "simulation"))]
 pub use region_logs::SmallLogs;
 pub use replicas::GroupChange;

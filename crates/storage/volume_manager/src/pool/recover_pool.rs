@@ -44,7 +44,7 @@ use pool_model::recovery::{RecoveryVersion, RecoveryVolume};
 pub use server::Survivor;
 
 /// The failure reason of a device that was missing at the recovery. Versions up to 0.2.0 look for these words.
-const LEFT_BEHIND: &str = "left behind when the pool was recovered";
+pub const LEFT_BEHIND: &str = "left behind when the pool was recovered";
 
 /// What a recovery would keep and leave out.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -187,6 +187,7 @@ pub fn quorum_device_lost(scene: &mut Scene) -> Result<()> {
     })?;
     let refusal = scene.refused(C, &Vec::from_iter(line.split_whitespace().skip(1)))?;
     ensure!(refusal.contains("of the lost witness c"), "{refusal}");
+    scene.advised(B, "domain quorum DOMAIN")?;
     scene.run(
         B,
         &filled(command_in(&said, "domain quorum")?, &[("DOMAIN", "web")]),
