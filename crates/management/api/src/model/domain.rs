@@ -164,7 +164,7 @@ impl Fence {
     pub fn warning(&self) -> Option<String> {
         (!self.unknown.is_empty()).then(|| {
             format!(
-                "{} had no grant, key or session; if {} is running, compare its initiator names with 'ringfence session list'",
+                "{} had no session, and no key or grant of its own in the domain; if {} is running, compare its initiator names with 'ringfence session list'",
                 self.unknown.join(" and "),
                 self.member
             )

@@ -57,8 +57,8 @@ pub fn run(context: &Context, command: BackupCommand) -> Result<(), Failure> {
             })?;
             context.output.show(&json!({ "forgotten": directory }), |_| {
                 format!(
-                    "health no longer warns about {directory}; disable its timer, and delete the snapshots whose names end with \
-                     the \"id\" in its file ringfence-backup.json"
+                    "health no longer warns about {directory}, until the next backup there. If you want none, disable its timer, and \
+                     delete the snapshots whose names end with the \"id\" in its file ringfence-backup.json"
                 )
             })
         }

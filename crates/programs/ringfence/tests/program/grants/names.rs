@@ -114,7 +114,7 @@ fn a_revoke_or_fence_of_a_name_that_nobody_has_takes_effect_and_says_so() {
     assert_eq!(warnings(&daemon, &["fence", "web", "here"]), "");
     let warning = warnings(&daemon, &["fence", "web", "absent"]);
     assert!(
-        warning.contains(&format!("{} had no grant, key or session", name("absent"))),
+        warning.contains(&format!("{} had no session, and no key", name("absent"))),
         "{warning}"
     );
     assert_ne!(can(&mut log_in(&daemon, "absent")), "rw");
