@@ -126,7 +126,7 @@ fn a_fence_covers_the_volumes_that_are_only_granted_to_the_domain() {
     assert_eq!(writes(&mut first), [false; 2]);
     run(&daemon, &format!("grant early {} rw", name(1)));
     let refusal = daemon.fails(6, &["grant", "early", "domain:web", "--remove"]);
-    assert!(refusal.contains("grant early domain:web none"), "{refusal}");
+    assert!(refusal.contains("vm1 is fenced"), "{refusal}");
     run(&daemon, "grant early domain:web none");
     assert_eq!(writes(&mut first), [false; 2]);
     run(&daemon, "grant early domain:web rw");
