@@ -410,19 +410,21 @@ fn device(device: &Device) -> Vec<Finding> {
     let said = |verb: &str| format!("device {name} {verb} ({reason})");
     let one = |kind: &str, level, what| Finding::new(kind, name, level, what);
     found.extend(match device.state {
-        DeviceStatus::Failed if device.role == DeviceRole::Witness && device.server.is_some() && reason == LEFT_BEHIND => {
-            Some(one("device-failed", Level::Warning, said("has failed")).advise(format!(
-                "it leaves the pool when no fence domain has it as its quorum device: '{}'",
-                advice::command!("domain quorum DOMAIN --device DEVICE")
-            )))
-        }
         // The file of a witness or a tiebreaker is in a state directory, and has no data.
         DeviceStatus::Failed if device.role == DeviceRole::Witness && device.server.is_some() => {
-            Some(one("device-failed", Level::Warning, said("has failed")).advise(format!(
-                "its file is in the state directory of {}; run '{}' when that works again",
-                device.server.as_deref().unwrap_or_default(),
-                advice::command!("device online {}", name)
-            )))
+            let advice = if reason == LEFT_BEHIND {
+                format!(
+                    "it leaves the pool when no fence domain has it as its quorum device: '{}'",
+                    advice::command!("domain quorum DOMAIN --device DEVICE")
+                )
+            } else {
+                format!(
+                    "its file is in the state directory of {}; run '{}' when that works again",
+                    device.server.as_deref().unwrap_or_default(),
+                    advice::command!("device online {}", name)
+                )
+            };
+            Some(one("device-failed", Level::Warning, said("has failed")).advise(advice))
         }
         DeviceStatus::Full if device.role == DeviceRole::Witness => {
             Some(one("device-full", Level::Warning, format!("device {name} is full: {reason}")))

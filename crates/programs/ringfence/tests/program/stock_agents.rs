@@ -127,7 +127,9 @@ fn a_fence_covers_the_volumes_that_are_only_granted_to_the_domain() {
     run(&daemon, &format!("grant early {} rw", name(1)));
     let refusal = daemon.fails(6, &["grant", "early", "domain:web", "--remove"]);
     assert!(refusal.contains("vm1 is fenced"), "{refusal}");
-    run(&daemon, "grant early domain:web none");
+    let advised = "grant early domain:web none";
+    assert!(refusal.contains(advised), "{refusal}");
+    run(&daemon, advised);
     assert_eq!(writes(&mut first), [false; 2]);
     run(&daemon, "grant early domain:web rw");
     // The fenced member has no other grant on this volume.

@@ -66,16 +66,22 @@ fn a_copy_gets_its_checksums_back_from_the_other() {
     }
 }
 
+/// Makes region 5 of the second copy stale, and copies its data. The region becomes valid only with `finish`.
+async fn copy_stale_region(mirror: &Mirror<SimDevice>) {
+    let mut stale = Regions::new(9, false);
+    stale.set(5);
+    mirror.mark_stale(plex_uuid(1), &stale).await.unwrap();
+    mirror.sync_region(5, &Unpaced).await.unwrap();
+}
+
 /// Fills the second copy, which has no checksums, while the first disk meets `effect` at one write of its own checksums. Returns
 /// whether the first attempt has made the copy valid.
 fn fills_at_once(lab: &Lab, effect: Effect) -> bool {
     wipe(lab, 1, 0..5);
     lab.world.run(async {
         let (_devices, volume) = lab.volume(false).await;
-        let (mirror, mut stale) = (volume.mirror(), Regions::new(9, false));
-        stale.set(5);
-        mirror.mark_stale(plex_uuid(1), &stale).await.unwrap();
-        mirror.sync_region(5, &Unpaced).await.unwrap();
+        let mirror = volume.mirror();
+        copy_stale_region(mirror).await;
         let fault = Fault::new(effect).on(Operations::CHANGES).once();
         lab.world.inject(0, fault.range(page(0).start..page(4).end));
         let is_valid = mirror.finish(&[5]).await.is_ok();
@@ -111,10 +117,8 @@ fn data_is_copied_from_a_disk_that_refuses_its_checksums_slowly() {
     wipe(&lab, 1, 0..5);
     lab.world.run(async {
         let (_devices, volume) = lab.volume(false).await;
-        let (mirror, mut stale) = (volume.mirror(), Regions::new(9, false));
-        stale.set(5);
-        mirror.mark_stale(plex_uuid(1), &stale).await.unwrap();
-        mirror.sync_region(5, &Unpaced).await.unwrap();
+        let mirror = volume.mirror();
+        copy_stale_region(mirror).await;
         let fault = Fault::new(Effect::HangAndLoss(2 * HANG_LIMIT)).on(Operations::CHANGES);
         lab.world.inject(0, fault.range(page(0).start..page(4).end));
         let mut attempts = 1;

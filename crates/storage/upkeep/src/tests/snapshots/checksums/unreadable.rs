@@ -11,6 +11,7 @@ use volume_manager::pool::snapshots;
 use super::*;
 
 const BAD: u64 = MIB / 2 + 5 * PAGE;
+const BAD_CHUNK: Range<u64> = BAD / CHUNK * CHUNK..BAD.next_multiple_of(CHUNK);
 const DELAYS: [Damage; 3] = [Damage::PROMPT, Damage::LATE, Damage::VERY_LATE];
 
 /// Runs `test` for each delay of a read error in [`DELAYS`] and each value of `checksums`, on sparse files and on hard disks. A
@@ -189,13 +190,12 @@ fn overwriting_a_bad_sector_costs_the_snapshots_that_block() {
     });
 }
 
-#[test]
-fn a_bad_sector_in_the_store_costs_the_snapshot_that_block_or_its_chunk() {
+/// Overwrites `bytes` of the volume, puts a bad sector into the saved copy of `BAD`, and checks the snapshot after a restart.
+fn bad_sector_in_the_store(bytes: Range<u64>, stops_cleanly: bool) {
     each_case(&["d0"], &[false, true], async |case, damage| {
         case.take("s").await;
-        // The volume then has none of the saved blocks, so it cannot confirm the intact ones.
-        let chunk = BAD / CHUNK * CHUNK;
-        case.v.write(chunk, numbered(2, CHUNK)).await.unwrap();
+        let data = numbered(2, bytes.end - bytes.start);
+        case.v.write(bytes.start, data).await.unwrap();
         case.until_idle().await;
         let store = case.v.loaded_store().await.unwrap();
         let is_bad = |it: &SavedDamage| matches!(it, SavedDamage::Data(_, at) if at.start == BAD);
@@ -211,12 +211,14 @@ fn a_bad_sector_in_the_store_costs_the_snapshot_that_block_or_its_chunk() {
                 case.world.damage(disk, at, damage);
             }
         }
-        case.pool.close().await.unwrap();
+        if stops_cleanly {
+            case.pool.close().await.unwrap();
+        }
         case.after_restart(async |case| {
             case.pass(130).await;
             let lost = match case.v.record().checksums {
                 Some(_) => BAD..BAD + PAGE,
-                None => chunk..chunk + CHUNK,
+                None => BAD_CHUNK,
             };
             let lost = Vec::from_iter(lost.step_by(PAGE as usize));
             assert_eq!(damaged_in(&case.v, "s").await, lost);
@@ -224,6 +226,17 @@ fn a_bad_sector_in_the_store_costs_the_snapshot_that_block_or_its_chunk() {
         })
         .await;
     });
+}
+
+#[test]
+fn a_bad_sector_in_the_store_costs_the_snapshot_that_block_or_its_chunk() {
+    // The volume then has none of the saved blocks, so it cannot confirm the intact ones.
+    bad_sector_in_the_store(BAD_CHUNK, true);
+}
+
+#[test]
+fn a_bad_sector_in_the_store_costs_no_more_after_a_crash_if_the_volume_has_the_other_blocks() {
+    bad_sector_in_the_store(BAD..BAD + PAGE, false);
 }
 
 /// Runs `test` after a restart. The save of the first chunk for the snapshot `s` is torn, and has a bad sector. The volume's
