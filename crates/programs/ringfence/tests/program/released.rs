@@ -1,6 +1,7 @@
 //! Pools that released versions wrote (`testing/released`), opened by this one: everything that they said of them is still
 //! said, their data is there, and what they had begun goes on.
 
+mod backups;
 mod https;
 mod large;
 mod missed_writes;
