@@ -27,6 +27,9 @@ fn continue_pool() {
     let mut said = namespaces::unpack(SAMPLE, FOLDER);
     let (a, _witness) = (start("a", 0), start("c", 2));
     namespaces::await_active(&a);
+    wait_until("the thin volume's shared space is measured", || {
+        json(&a, "volume show thin")["shared_bytes"].is_u64()
+    });
     // This field depends on the day of the test.
     let certificate = said["certificates"][0].as_object_mut().unwrap();
     certificate.remove("days_left").unwrap();
