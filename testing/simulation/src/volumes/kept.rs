@@ -13,6 +13,10 @@ pub struct Kept {
 /// may lead past the place that it was kept for after a change: the unit tests of these defects are what remains.
 pub const KEPT: &[Kept] = &[
     Kept {
+        seed: 131,
+        reason: "a verification reported closed keys, and not that its volume had been deleted",
+    },
+    Kept {
         seed: 1044,
         reason: "a device that came back counted as whole while a region log still knew its earlier opening",
     },

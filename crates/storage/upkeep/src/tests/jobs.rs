@@ -661,6 +661,22 @@ fn a_job_begins_while_keys_come_to_the_new_disk() {
     assert!(beside > 0, "no keys came beside a job that began");
 }
 
+#[test]
+fn a_verification_reports_that_its_volume_was_deleted() {
+    let world = SimWorld::seeded(161);
+    world.run(async {
+        let (pool, _events) = pool(&world, &[64, 64]).await;
+        for copies in [1, 2] {
+            let volume = pool.volume_create(request("v", 8, copies, &[])).await;
+            let options = jobs::VerifyOptions::default();
+            let verification = jobs::Verification::begin(&pool, volume.unwrap(), options);
+            pool.volume_delete("v").await.unwrap();
+            let error = verification.run(&pool).await.unwrap_err();
+            assert!(matches!(error, PoolError::NoSuchVolume { .. }), "{error}");
+        }
+    });
+}
+
 ::damage::also_unreadable! {
     copies_are_compared_repaired_and_may_go_meanwhile,
 }

@@ -213,6 +213,11 @@ impl<D: BlockDevice> Verification<D> {
             self.job.announce();
         }
         let result = Box::pin(self.compare(pool, has_copies)).await;
+        // A deletion closes the volume and its keys, so any step may have failed.
+        let result = result.map_err(|error| match pool.volume_with(self.volume.uuid()) {
+            Some(_) => error,
+            None => PoolError::NoSuchVolume { name: name.clone() },
+        });
         let outcome = match (self.job.check(), &result) {
             (Err(Stopped::Ended), _) => return result,
             (
