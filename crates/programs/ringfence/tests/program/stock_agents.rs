@@ -125,7 +125,9 @@ fn a_fence_covers_the_volumes_that_are_only_granted_to_the_domain() {
     run(&daemon, "fence web vm1");
     assert_eq!(writes(&mut first), [false; 2]);
     run(&daemon, &format!("grant early {} rw", name(1)));
-    let refusal = daemon.fails(6, &["grant", "early", "domain:web", "--remove"]);
+    let refused = daemon.run(&["grant", "early", "domain:web", "--remove"]);
+    let refusal = String::from_utf8_lossy(&refused.stderr);
+    assert_eq!(refused.status.code(), Some(6), "{refusal}");
     assert!(refusal.contains("vm1 is fenced"), "{refusal}");
     let advised = "grant early domain:web none";
     assert!(refusal.contains(advised), "{refusal}");
