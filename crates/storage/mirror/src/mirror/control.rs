@@ -145,6 +145,7 @@ impl<D: BlockDevice> Mirror<D> {
         // In this order: a reader of a snapshot must see that it is lost before any write may change its data.
         self.record.store(record.clone());
         follow(&record);
+        self.allow_writes_if_detached();
     }
 
     /// Waits until no layout older than the current one is in use. From then on, the plexes that it added receive every write.

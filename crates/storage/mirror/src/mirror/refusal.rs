@@ -16,6 +16,7 @@ use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use uuid::Uuid;
 
 use super::Mirror;
 use super::atomic_write::{HEADER_BYTES, INTENT_SLOT_BYTES, Intent, IntentSlot};
@@ -42,8 +43,14 @@ pub(super) struct Refusals {
     deleted: bool,
     /// The stuck atomic writes.
     stuck: Vec<Stuck>,
-    /// The keeper's reason, such as that the configuration has no quorum.
-    keeper: Option<String>,
+    /// A detach that the keeper cannot commit.
+    detach: Option<UnrecordedDetach>,
+}
+
+/// Plexes that are still attached in the record, because the commit of their detach fails.
+struct UnrecordedDetach {
+    plexes: Vec<Uuid>,
+    reason: String,
 }
 
 impl Refusals {
@@ -51,7 +58,7 @@ impl Refusals {
         match self {
             Refusals { deleted: true, .. } => Some("the volume was deleted"),
             Refusals { stuck, .. } if !stuck.is_empty() => Some(STUCK),
-            Refusals { keeper, .. } => keeper.as_deref(),
+            Refusals { detach, .. } => detach.as_ref().map(|it| it.reason.as_str()),
         }
     }
 }
@@ -208,14 +215,30 @@ impl<D: BlockDevice> Mirror<D> {
         }
     }
 
-    /// Refuses writes, for instance while no change of the configuration can be committed.
-    pub fn refuse_writes(&self, reason: String) {
-        self.change_refusals(|refusals| refusals.keeper = Some(reason));
+    /// Refuses writes while the record has one of these plexes attached. Any commit may end that, not only the caller's next one.
+    pub fn refuse_writes_until_detached(&self, plexes: &[Uuid], reason: String) {
+        let detach = UnrecordedDetach {
+            plexes: plexes.to_vec(),
+            reason,
+        };
+        self.change_refusals(|refusals| {
+            refusals.detach = Some(detach).filter(|it| !self.is_recorded(it));
+        });
     }
 
-    /// Undoes [`Mirror::refuse_writes`]. A stuck intent still blocks writes.
-    pub fn allow_writes(&self) {
-        self.change_refusals(|refusals| refusals.keeper = None);
+    /// Ends the refusal of [`Mirror::refuse_writes_until_detached`] if the record has the detach.
+    pub(super) fn allow_writes_if_detached(&self) {
+        if self.refuses_writes.load(Ordering::SeqCst) {
+            self.change_refusals(|refusals| {
+                refusals.detach.take_if(|it| self.is_recorded(it));
+            });
+        }
+    }
+
+    fn is_recorded(&self, detach: &UnrecordedDetach) -> bool {
+        let record = self.record();
+        let mut attached = record.plexes.iter().filter(|plex| plex.is_attached());
+        !attached.any(|plex| detach.plexes.contains(&plex.uuid))
     }
 
     /// Refuses all writes for good.

@@ -155,6 +155,33 @@ fn one_of_two_disks_is_taken_back_without_a_restart() {
     }
 }
 
+/// The return of a disk records the detach of its copy. Writes then do not wait for the keeper's next attempt to record it.
+#[test]
+fn writes_are_taken_as_soon_as_the_detach_is_recorded() {
+    let world = SimWorld::seeded(236);
+    world.run(async {
+        let (pool, _) = pool(&world, &[64; 2]).await;
+        let volume = pool
+            .volume_create(request("v", 8, 2, &["d0", "d1"]))
+            .await
+            .unwrap();
+        let write = async || volume.write(0, vec![1; 4096].into()).await;
+        world.die(1);
+        write().await.unwrap_err();
+        until(&world, 60, "out of use", || {
+            pool.handle_of(volume.record().plexes[1].log.device)
+                .is_some_and(|device| !device.is_online())
+        })
+        .await;
+        assert!(volume.writes_refused().is_some());
+        world.revive(1);
+        devices::online(&pool, "d1", source(&world, 1))
+            .await
+            .unwrap();
+        write().await.unwrap();
+    });
+}
+
 /// A fault on the writes to the configuration area. A commit writes its pages first, and then its header.
 pub(super) fn on_config(effect: Effect) -> Fault {
     let areas = pool_device::label::Areas::of(64 * MIB).unwrap();

@@ -308,9 +308,10 @@ pub(in crate::pool) async fn commit_detach<D: BlockDevice>(
             config_copies::repair(pool).await;
             continue;
         }
-        volume.mirror().refuse_writes(format!(
+        let reason = format!(
             "a copy failed and this cannot be recorded durably in the configuration: {error}"
-        ));
+        );
+        volume.mirror().refuse_writes_until_detached(going, reason);
         // Give the waiting operations an error, so that they do not hang.
         for plex in going {
             volume.mirror().last_copy(*plex);
@@ -318,7 +319,6 @@ pub(in crate::pool) async fn commit_detach<D: BlockDevice>(
         note_config_failed(pool, &error);
         pool.clock.sleep(COMMIT_AGAIN).await;
     }
-    volume.mirror().allow_writes();
     note_config_committed(pool);
 
     for plex in before.plexes.iter().filter(|p| going.contains(&p.uuid)) {
