@@ -383,7 +383,7 @@ async fn settle(life: &Life) {
         judge(life);
         lift(life).await;
         if round % 20 == 0 {
-            resume_all(life).await;
+            resume_all(&life.pool).await;
         }
         if round == 150 {
             cancel_all(life).await;

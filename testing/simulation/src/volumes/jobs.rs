@@ -1,9 +1,10 @@
 //! An operator's long work: mirrors that come and go, migration, evacuation, replacement, verifying.
 
+use block::simulation::SimDevice;
 use random::Random;
 use volume_manager::PoolError;
 use volume_manager::pool::jobs::{self, JobControl, Migrate, WhichPlex};
-use volume_manager::pool::{LayoutRequest, devices};
+use volume_manager::pool::{LayoutRequest, Pool, devices};
 
 use crate::volumes::operator::went_well;
 use crate::volumes::state::Life;
@@ -207,12 +208,12 @@ async fn verify(life: &Life) {
     }
 }
 
-/// Lets every job go on; for the end of a history.
-pub async fn resume_all(life: &Life) {
-    for volume in life.pool.volumes() {
+/// Lets every job go on at full speed.
+pub async fn resume_all(pool: &Pool<SimDevice>) {
+    for volume in pool.volumes() {
         let name = volume.record().name.clone();
         for control in [JobControl::Resume, JobControl::Rate(None)] {
-            let _: Result<_, PoolError> = jobs::control(&life.pool, &name, control).await;
+            let _: Result<_, PoolError> = jobs::control(pool, &name, control).await;
         }
     }
 }

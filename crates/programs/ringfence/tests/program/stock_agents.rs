@@ -125,12 +125,11 @@ fn a_fence_covers_the_volumes_that_are_only_granted_to_the_domain() {
     run(&daemon, "fence web vm1");
     assert_eq!(writes(&mut first), [false; 2]);
     run(&daemon, &format!("grant early {} rw", name(1)));
-    let refused = daemon.run(&["grant", "early", "domain:web", "--remove"]);
-    let refusal = String::from_utf8_lossy(&refused.stderr);
-    assert_eq!(refused.status.code(), Some(6), "{refusal}");
-    assert!(refusal.contains("vm1 is fenced"), "{refusal}");
+    let refusal = daemon.failure(6, &["grant", "early", "domain:web", "--remove"]);
+    let says = |field: &str, words: &str| refusal[field].as_str().unwrap().contains(words);
+    assert!(says("message", "vm1 is fenced"), "{refusal}");
     let advised = "grant early domain:web none";
-    assert!(refusal.contains(advised), "{refusal}");
+    assert!(says("advice", advised), "{refusal}");
     run(&daemon, advised);
     assert_eq!(writes(&mut first), [false; 2]);
     run(&daemon, "grant early domain:web rw");

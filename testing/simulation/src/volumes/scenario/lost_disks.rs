@@ -16,10 +16,10 @@ use volume_manager::DeviceSource;
 use volume_manager::config::DeviceRole;
 use volume_manager::label::COPY_OFFSETS_BYTES;
 use volume_manager::page_store::ReplicaHealth;
-use volume_manager::pool::jobs::JobControl;
 use volume_manager::pool::{PoolErrorKind, devices, jobs};
 
 use super::{Branch, Keeping};
+use crate::volumes::jobs::resume_all;
 use crate::volumes::owners::number_of;
 use crate::volumes::state::Pending;
 use crate::volumes::verify::{Opened, path_of};
@@ -346,7 +346,8 @@ async fn replace_one(branch: &mut Branch<'_>, opened: &Opened, lost: &mut BTreeS
             return;
         }
     }
-    resume_paused_jobs(opened).await;
+    // A replacement waits for a volume's earlier job, which may be paused.
+    resume_all(&opened.pool).await;
     for _ in 0..ROUNDS {
         let devices = devices::list(&opened.pool).await;
         if devices.iter().all(|info| info.name != old) {
@@ -363,16 +364,6 @@ async fn replace_one(branch: &mut Branch<'_>, opened: &Opened, lost: &mut BTreeS
             left += &crate::volumes::health::describe(&volume);
         }
         violation(&format!("{old} is replaced and does not leave: {left}"));
-    }
-}
-
-/// A replacement waits for a volume's earlier job, so the operator resumes the jobs that were paused.
-async fn resume_paused_jobs(opened: &Opened) {
-    for record in opened.pool.volumes().iter().map(|it| it.record()) {
-        if record.job.as_ref().is_some_and(|job| job.paused) {
-            let resumed = jobs::control(&opened.pool, &record.name, JobControl::Resume).await;
-            trace!("  resume of {}: {:?}", record.name, resumed.err());
-        }
     }
 }
 

@@ -157,6 +157,12 @@ impl Daemon {
 
     /// Runs a command that must fail with `code`, and gives the message of its failure.
     pub fn fails(&self, code: i32, arguments: &[&str]) -> String {
+        let failure = self.failure(code, arguments);
+        failure["message"].as_str().unwrap().to_owned()
+    }
+
+    /// Runs a command that must fail with `code`, and gives its whole failure.
+    pub fn failure(&self, code: i32, arguments: &[&str]) -> Value {
         let output = self.run(&[arguments, &["--json"]].concat());
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(code), "{arguments:?}: {stderr}");
@@ -165,7 +171,7 @@ impl Daemon {
             output.stdout.is_empty(),
             "{arguments:?} fails and prints a result"
         );
-        failure["error"]["message"].as_str().unwrap().to_owned()
+        failure["error"].clone()
     }
 
     /// Fails a device as soon as the others can do without it.

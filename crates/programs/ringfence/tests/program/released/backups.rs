@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 use tools::daemon::Daemon;
 
-use super::{check_records, log_in_at, namespaces, still_said};
+use super::namespaces::{self, json};
+use super::{check_records, log_in_at, still_said};
 use crate::common::wait_until;
 
 const SAMPLE: &str = "backups-0.5.0";
@@ -116,10 +117,4 @@ fn check_data(said: &Value) {
 
 fn run(server: &Daemon, command: &str) {
     server.cli_ok(&Vec::from_iter(command.split(' '))).unwrap();
-}
-
-fn json(server: &Daemon, command: &str) -> Value {
-    server
-        .cli_json(&Vec::from_iter(command.split(' ')))
-        .unwrap()
 }

@@ -45,6 +45,11 @@ pub(super) fn start(folder: &str, name: &str, link_port: u16, portal_port: u16) 
     daemon
 }
 
+/// Runs a command that must succeed, and returns its result.
+pub(super) fn json(server: &Daemon, line: &str) -> Value {
+    server.cli_json(&Vec::from_iter(line.split(' '))).unwrap()
+}
+
 /// Waits until all copies are current. Returns the lists of the servers and of the volumes.
 pub(super) fn wait_until_redundant(server: &Daemon) -> (Value, Value) {
     wait_for("a pool that survives the loss of each server", || {

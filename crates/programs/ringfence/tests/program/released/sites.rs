@@ -7,8 +7,9 @@ use std::time::Duration;
 use serde_json::Value;
 use tools::daemon::Daemon;
 
+use super::namespaces::{self, json};
 use super::snapshots::{hash, hash_of_disk};
-use super::{log_in_at, namespaces, still_said};
+use super::{log_in_at, still_said};
 use crate::common::{text, wait_until};
 
 const FOLDER: &str = "/srv/ringfence-released/sites";
@@ -20,10 +21,6 @@ const SECOND_SITE: usize = 3;
 #[ignore = "needs root, unshare, mount and ip"]
 fn sites_of_a_released_version_open_whole_fail_over_and_replicate() {
     namespaces::run_inside(in_namespaces);
-}
-
-fn json(daemon: &Daemon, line: &str) -> Value {
-    daemon.cli_json(&Vec::from_iter(line.split(' '))).unwrap()
 }
 
 /// The hash of a volume or a snapshot on the server with this number.
