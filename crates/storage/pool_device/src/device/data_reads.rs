@@ -55,6 +55,25 @@ impl<D: BlockDevice> Device<D> {
     /// block by block.
     pub async fn read_data(&self, offset_bytes: u64, buf: BytesMut) -> Read {
         let range = offset_bytes..offset_bytes + buf.len() as u64;
+        if self.opened.load().failed_reads.has_any()
+            && let Err(error) = boxed(self.read_suspects(&range)).await
+        {
+            return (Err(error), buf);
+        }
+        self.read_as_advised(range, buf).await
+    }
+
+    /// Finds out whether writes have healed the [suspects](super::failed_reads) in a range.
+    async fn read_suspects(&self, range: &Range<u64>) -> Result<(), VolumeError> {
+        let suspects = self.opened.load().failed_reads.suspects(range);
+        for block in suspects {
+            let buf = aligned_buffer(IO_ALIGNMENT_BYTES);
+            self.read_as_advised(block, buf).await.0?;
+        }
+        Ok(())
+    }
+
+    async fn read_as_advised(&self, range: Range<u64>, buf: BytesMut) -> Read {
         let advice = {
             let failed_reads = &self.opened.load().failed_reads;
             (failed_reads.has_any() && self.is_online() && !self.is_unreadable())
@@ -62,7 +81,7 @@ impl<D: BlockDevice> Device<D> {
         };
         let began = self.clock.now();
         let (earlier, (result, buf)) = match advice {
-            None | Some(Advice::Read) => (None, self.read(offset_bytes, buf).await),
+            None | Some(Advice::Read) => (None, self.read(range.start, buf).await),
             Some(Advice::ReadMedium(earlier)) => {
                 (earlier, boxed(self.read_near_failure(&range, buf)).await)
             }

@@ -2,6 +2,9 @@
 //!
 //! One failure proves nothing. A block is *known* to be bad when reads of it have failed five times in a row, or twice if the
 //! disk took long for it. Each of those reads must have begun after the one before had failed, with no write in between.
+//!
+//! A write to a part of a block may or may not replace its bad sector. If the block has failed slowly, it is a *suspect* then.
+//! It is read alone before any longer range, and one more slow failure makes it known. So that write costs one slow read, not two.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -30,6 +33,7 @@ pub(super) struct Failure {
     number: u64,
     in_a_row: u8,
     is_slow: bool,
+    is_suspect: bool,
     until: Duration,
 }
 
@@ -84,6 +88,23 @@ impl State {
             }
         }
     }
+
+    fn note_write(&mut self, range: &Range<u64>) {
+        for (start, failure) in self.overlapping(range) {
+            self.failures.remove(&start);
+            let is_partial = start < range.start || range.end < failure.end;
+            if is_partial && failure.is_slow && failure.end - start == BLOCK {
+                self.count += 1;
+                let suspect = Failure {
+                    number: self.count,
+                    in_a_row: 1,
+                    is_suspect: true,
+                    ..failure
+                };
+                self.failures.insert(start, suspect);
+            }
+        }
+    }
 }
 
 impl FailedReads {
@@ -114,13 +135,23 @@ impl FailedReads {
         let is_long = range.end - range.start > BLOCK;
         let fails = |&(start, ref it): &(u64, Failure)| {
             let is_inside = range.start <= start && it.end <= range.end;
-            is_inside && (it.is_known(start) || it.is_slow && is_long)
+            is_inside && !it.is_suspect && (it.is_known(start) || it.is_slow && is_long)
         };
         match found.iter().any(fails) {
             true => Advice::Fail,
             false if is_near => Advice::ReadMedium(found.first().map(|(_, it)| *it)),
             false => Advice::Read,
         }
+    }
+
+    /// The suspects in a range that is longer than a block.
+    pub(super) fn suspects(&self, range: &Range<u64>) -> Vec<Range<u64>> {
+        let range = whole_blocks(range);
+        let found = self.state.lock().overlapping(&range).into_iter();
+        found
+            .filter(|(_, it)| it.is_suspect && range.end - range.start > BLOCK)
+            .map(|(start, it)| start..it.end)
+            .collect()
     }
 
     /// Notes a read that has failed at `now`. `earlier` is from the advice before that read.
@@ -149,6 +180,7 @@ impl FailedReads {
                 number: state.count,
                 in_a_row: earlier.map_or(1, |it| it.in_a_row.saturating_add(1)),
                 is_slow: took >= SLOW,
+                is_suspect: false,
                 until,
             };
             state.failures.insert(range.start, failure);
@@ -166,7 +198,7 @@ impl FailedReads {
     pub(super) fn note_write(&self, offset_bytes: u64, length_bytes: u64) {
         if self.has_any() {
             let range = offset_bytes..offset_bytes.saturating_add(length_bytes);
-            self.change(|state| state.remove(&range, |_, _| true));
+            self.change(|state| state.note_write(&range));
         }
     }
 }
@@ -217,19 +249,32 @@ mod tests {
         reads.note_success(&(0..BLOCK));
         fail(&reads, &BAD, LATE);
         assert!(!is_read(&reads, &BAD));
-        reads.note_write(BAD.start, 512);
+        reads.note_write(BAD.start, BLOCK);
         assert!(is_read(&reads, &AROUND) && !reads.has_any());
     }
 
     #[test]
-    fn an_error_that_a_write_has_overtaken_confirms_nothing() {
+    fn a_partly_written_block_is_read_again_and_known_after_one_slow_failure() {
         let reads = FailedReads::default();
+        (0..2).for_each(|_| fail(&reads, &BAD, LATE));
+        reads.note_write(BAD.start, 512);
+        assert!(is_read(&reads, &BAD) && is_read(&reads, &AROUND));
+        assert_eq!(reads.suspects(&AROUND), [BAD]);
         fail(&reads, &BAD, LATE);
-        let Advice::ReadMedium(earlier) = reads.advise(&BAD, NOW) else {
-            panic!("one failure proves nothing");
-        };
-        reads.note_write(BAD.start, BLOCK);
-        reads.note_failure(&BAD, earlier, LATE, NOW);
-        assert!(is_read(&reads, &BAD));
+        assert!(!is_read(&reads, &BAD) && reads.suspects(&AROUND).is_empty());
+    }
+
+    #[test]
+    fn an_error_that_a_write_has_overtaken_confirms_nothing() {
+        for written_bytes in [512, BLOCK] {
+            let reads = FailedReads::default();
+            fail(&reads, &BAD, LATE);
+            let Advice::ReadMedium(earlier) = reads.advise(&BAD, NOW) else {
+                panic!("one failure proves nothing");
+            };
+            reads.note_write(BAD.start, written_bytes);
+            reads.note_failure(&BAD, earlier, LATE, NOW);
+            assert!(is_read(&reads, &BAD));
+        }
     }
 }
