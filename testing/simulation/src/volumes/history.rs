@@ -8,6 +8,7 @@ use block::aligned_buffer;
 use block::simulation::{Effect, Fault, Operations, SimWorld, Stop, spawn};
 use futures_lite::future::or;
 use random::Random;
+use volume_manager::pool::jobs::JobControl;
 use volume_manager::pool::{devices, filling, servers};
 use volume_manager::volume::checksums::probes::break_rule;
 use volume_manager::{DeviceSource, Pool};
@@ -15,7 +16,7 @@ use volume_manager::{DeviceSource, Pool};
 use crate::volumes::clients::{data_client, keys_client};
 use crate::volumes::content;
 use crate::volumes::health::{compare_plexes, unhealthy};
-use crate::volumes::jobs::{cancel_all, resume_all};
+use crate::volumes::jobs::{cancel_all, control_all};
 use crate::volumes::nemesis::{end_if_healthy, lift, nemesis};
 use crate::volumes::operator::operator;
 use crate::volumes::plan::{Plan, Plant};
@@ -383,7 +384,8 @@ async fn settle(life: &Life) {
         judge(life);
         lift(life).await;
         if round % 20 == 0 {
-            resume_all(&life.pool).await;
+            control_all(&life.pool, JobControl::Resume).await;
+            control_all(&life.pool, JobControl::Rate(None)).await;
         }
         if round == 150 {
             cancel_all(life).await;

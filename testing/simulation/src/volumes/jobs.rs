@@ -208,13 +208,11 @@ async fn verify(life: &Life) {
     }
 }
 
-/// Lets every job go on at full speed.
-pub async fn resume_all(pool: &Pool<SimDevice>) {
+/// Gives every job the same order. Volumes without a job refuse it.
+pub async fn control_all(pool: &Pool<SimDevice>, control: JobControl) {
     for volume in pool.volumes() {
         let name = volume.record().name.clone();
-        for control in [JobControl::Resume, JobControl::Rate(None)] {
-            let _: Result<_, PoolError> = jobs::control(pool, &name, control).await;
-        }
+        let _: Result<_, PoolError> = jobs::control(pool, &name, control).await;
     }
 }
 

@@ -16,10 +16,11 @@ use volume_manager::DeviceSource;
 use volume_manager::config::DeviceRole;
 use volume_manager::label::COPY_OFFSETS_BYTES;
 use volume_manager::page_store::ReplicaHealth;
+use volume_manager::pool::jobs::JobControl;
 use volume_manager::pool::{PoolErrorKind, devices, jobs};
 
 use super::{Branch, Keeping};
-use crate::volumes::jobs::resume_all;
+use crate::volumes::jobs::control_all;
 use crate::volumes::owners::number_of;
 use crate::volumes::state::Pending;
 use crate::volumes::verify::{Opened, path_of};
@@ -347,7 +348,7 @@ async fn replace_one(branch: &mut Branch<'_>, opened: &Opened, lost: &mut BTreeS
         }
     }
     // A replacement waits for a volume's earlier job, which may be paused.
-    resume_all(&opened.pool).await;
+    control_all(&opened.pool, JobControl::Resume).await;
     for _ in 0..ROUNDS {
         let devices = devices::list(&opened.pool).await;
         if devices.iter().all(|info| info.name != old) {
