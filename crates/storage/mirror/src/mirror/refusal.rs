@@ -228,7 +228,7 @@ impl<D: BlockDevice> Mirror<D> {
 
     /// Ends the refusal of [`Mirror::refuse_writes_until_detached`] if the record has the detach.
     pub(super) fn allow_writes_if_detached(&self) {
-        if self.refuses_writes.load(Ordering::SeqCst) {
+        if self.refusals.lock().detach.is_some() {
             self.change_refusals(|refusals| {
                 refusals.detach.take_if(|it| self.is_recorded(it));
             });
