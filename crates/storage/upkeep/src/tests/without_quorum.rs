@@ -108,6 +108,18 @@ fn a_job_is_not_cancelled_while_a_copy_cannot_be_taken_out() {
     });
 }
 
+/// Waits until the dead disk d1 is out of use and the volume refuses writes. Then brings that disk back.
+async fn bring_back_second_copy(world: &SimWorld, pool: &TestPool, volume: &Volume<SimDevice>) {
+    until(world, 60, "out of use", || {
+        pool.handle_of(volume.record().plexes[1].log.device)
+            .is_some_and(|device| !device.is_online())
+    })
+    .await;
+    assert!(volume.writes_refused().is_some());
+    world.revive(1);
+    devices::online(pool, "d1", source(world, 1)).await.unwrap();
+}
+
 /// One of two disks without a tiebreaker dies, and is brought back. Until then the configuration has no quorum to record that the
 /// disk has failed.
 #[test]
@@ -131,15 +143,7 @@ fn one_of_two_disks_is_taken_back_without_a_restart() {
                 matches!(event, PoolEvent::QuorumLost { .. })
             })
             .await;
-            until(&world, 60, "out of use", || {
-                pool.handle_of(volume.record().plexes[1].log.device)
-                    .is_some_and(|device| !device.is_online())
-            })
-            .await;
-            world.revive(1);
-            devices::online(&pool, "d1", source(&world, 1))
-                .await
-                .unwrap();
+            bring_back_second_copy(&world, &pool, &volume).await;
             event(&world, &events, "detach", |event| {
                 matches!(event, PoolEvent::PlexDetached { .. })
             })
@@ -168,16 +172,7 @@ fn writes_are_taken_as_soon_as_the_detach_is_recorded() {
         let write = async || volume.write(0, vec![1; 4096].into()).await;
         world.die(1);
         write().await.unwrap_err();
-        until(&world, 60, "out of use", || {
-            pool.handle_of(volume.record().plexes[1].log.device)
-                .is_some_and(|device| !device.is_online())
-        })
-        .await;
-        assert!(volume.writes_refused().is_some());
-        world.revive(1);
-        devices::online(&pool, "d1", source(&world, 1))
-            .await
-            .unwrap();
+        bring_back_second_copy(&world, &pool, &volume).await;
         write().await.unwrap();
     });
 }
