@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use block::join::boxed;
-use block::{BlockDevice, IO_ALIGNMENT_BYTES, aligned_buffer};
+use block::{BlockDevice, IO_ALIGNMENT_BYTES, SECTOR_BYTES, aligned_buffer};
 use bytes::BytesMut;
 
 use super::failed_reads::{Advice, Failure, SLOW, whole_blocks};
@@ -55,25 +55,9 @@ impl<D: BlockDevice> Device<D> {
     /// block by block.
     pub async fn read_data(&self, offset_bytes: u64, buf: BytesMut) -> Read {
         let range = offset_bytes..offset_bytes + buf.len() as u64;
-        if self.opened.load().failed_reads.has_any()
-            && let Err(error) = boxed(self.read_suspects(&range)).await
-        {
-            return (Err(error), buf);
+        if self.opened.load().failed_reads.has_any() {
+            boxed(self.search_suspects(&range)).await;
         }
-        self.read_as_advised(range, buf).await
-    }
-
-    /// Finds out whether writes have healed the [suspects](super::failed_reads) in a range.
-    async fn read_suspects(&self, range: &Range<u64>) -> Result<(), VolumeError> {
-        let suspects = self.opened.load().failed_reads.suspects(range);
-        for block in suspects {
-            let buf = aligned_buffer(IO_ALIGNMENT_BYTES);
-            self.read_as_advised(block, buf).await.0?;
-        }
-        Ok(())
-    }
-
-    async fn read_as_advised(&self, range: Range<u64>, buf: BytesMut) -> Read {
         let advice = {
             let failed_reads = &self.opened.load().failed_reads;
             (failed_reads.has_any() && self.is_online() && !self.is_unreadable())
@@ -81,7 +65,7 @@ impl<D: BlockDevice> Device<D> {
         };
         let began = self.clock.now();
         let (earlier, (result, buf)) = match advice {
-            None | Some(Advice::Read) => (None, self.read(range.start, buf).await),
+            None | Some(Advice::Read) => (None, self.read(offset_bytes, buf).await),
             Some(Advice::ReadMedium(earlier)) => {
                 (earlier, boxed(self.read_near_failure(&range, buf)).await)
             }
@@ -95,6 +79,23 @@ impl<D: BlockDevice> Device<D> {
             Err(error) => {
                 let error = boxed(self.classify(error, range, earlier, began)).await;
                 (Err(error), buf)
+            }
+        }
+    }
+
+    /// Reads each [suspect](super::failed_reads) in a range sector by sector, up to the first one that fails.
+    async fn search_suspects(&self, range: &Range<u64>) {
+        let opened = self.opened.load_full();
+        for block in opened.failed_reads.suspects(range) {
+            for sector in block.clone().step_by(SECTOR_BYTES) {
+                let Some(earlier) = opened.failed_reads.begin_sector(sector) else {
+                    break;
+                };
+                let began = self.clock.now();
+                if let Err(error) = self.read(sector, aligned_buffer(SECTOR_BYTES)).await.0 {
+                    self.classify(error, block, Some(earlier), began).await;
+                    break;
+                }
             }
         }
     }

@@ -3,8 +3,9 @@
 //! One failure proves nothing. A block is *known* to be bad when reads of it have failed five times in a row, or twice if the
 //! disk took long for it. Each of those reads must have begun after the one before had failed, with no write in between.
 //!
-//! A write to a part of a block may or may not replace its bad sector. If the block has failed slowly, it is a *suspect* then.
-//! It is read alone before any longer range, and one more slow failure makes it known. So that write costs one slow read, not two.
+//! A write to a part of a block may or may not replace its bad sector. If the block has failed slowly, it is a *suspect* then, and
+//! the next read searches it for that sector. Later writes to its other sectors change nothing. Otherwise a guest that keeps
+//! writing beside a bad sector would keep the disk stalled.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -34,6 +35,8 @@ pub(super) struct Failure {
     in_a_row: u8,
     is_slow: bool,
     is_suspect: bool,
+    /// The first byte of a sector that has failed alone, and was not written since. In a suspect, its read is still running.
+    sector: Option<u64>,
     until: Duration,
 }
 
@@ -91,14 +94,18 @@ impl State {
 
     fn note_write(&mut self, range: &Range<u64>) {
         for (start, failure) in self.overlapping(range) {
+            if failure.sector.is_some_and(|at| !range.contains(&at)) {
+                continue;
+            }
             self.failures.remove(&start);
             let is_partial = start < range.start || range.end < failure.end;
             if is_partial && failure.is_slow && failure.end - start == BLOCK {
                 self.count += 1;
                 let suspect = Failure {
                     number: self.count,
-                    in_a_row: 1,
+                    in_a_row: 0,
                     is_suspect: true,
+                    sector: None,
                     ..failure
                 };
                 self.failures.insert(start, suspect);
@@ -123,7 +130,7 @@ impl FailedReads {
     pub(super) fn advise(&self, range: &Range<u64>, now: Duration) -> Advice {
         let range = whole_blocks(range);
         let near = range.start.saturating_sub(FOLIO)..range.end + FOLIO;
-        let (found, is_near) = self.change(|state| {
+        let (mut found, is_near) = self.change(|state| {
             if state.until <= now {
                 state.failures.clear();
             }
@@ -132,10 +139,11 @@ impl FailedReads {
             let is_near = last.is_some_and(|(_, it)| near.start < it.end);
             (state.overlapping(&range), is_near)
         });
+        found.retain(|(_, it)| !it.is_suspect);
         let is_long = range.end - range.start > BLOCK;
         let fails = |&(start, ref it): &(u64, Failure)| {
             let is_inside = range.start <= start && it.end <= range.end;
-            is_inside && !it.is_suspect && (it.is_known(start) || it.is_slow && is_long)
+            is_inside && (it.is_known(start) || it.is_slow && is_long)
         };
         match found.iter().any(fails) {
             true => Advice::Fail,
@@ -144,14 +152,23 @@ impl FailedReads {
         }
     }
 
-    /// The suspects in a range that is longer than a block.
+    /// The suspects in a range that no read has searched yet.
     pub(super) fn suspects(&self, range: &Range<u64>) -> Vec<Range<u64>> {
-        let range = whole_blocks(range);
-        let found = self.state.lock().overlapping(&range).into_iter();
+        let found = self.state.lock().overlapping(range).into_iter();
         found
-            .filter(|(_, it)| it.is_suspect && range.end - range.start > BLOCK)
+            .filter(|(_, it)| it.is_suspect && it.sector.is_none())
             .map(|(start, it)| start..it.end)
             .collect()
+    }
+
+    /// Notes that a sector of a suspect is read next. Returns what [`FailedReads::note_failure`] needs as `earlier`, or `None` if
+    /// the block is no longer a suspect.
+    pub(super) fn begin_sector(&self, offset_bytes: u64) -> Option<Failure> {
+        let mut state = self.state.lock();
+        let found = state.failures.get_mut(&(offset_bytes / BLOCK * BLOCK));
+        let suspect = found.filter(|it| it.is_suspect)?;
+        suspect.sector = Some(offset_bytes);
+        Some(*suspect)
     }
 
     /// Notes a read that has failed at `now`. `earlier` is from the advice before that read.
@@ -169,6 +186,10 @@ impl FailedReads {
                 return;
             }
             let earlier = earlier.filter(|earlier| found.iter().any(|(_, it)| it == earlier));
+            let sector = found
+                .iter()
+                .filter(|(_, it)| !it.is_suspect || earlier == Some(*it))
+                .find_map(|(_, it)| it.sector.filter(|at| range.contains(at)));
             state.remove(&range, |_, _| true);
             if state.failures.len() >= MOST {
                 state.failures.pop_first();
@@ -181,6 +202,7 @@ impl FailedReads {
                 in_a_row: earlier.map_or(1, |it| it.in_a_row.saturating_add(1)),
                 is_slow: took >= SLOW,
                 is_suspect: false,
+                sector,
                 until,
             };
             state.failures.insert(range.start, failure);
@@ -254,14 +276,39 @@ mod tests {
     }
 
     #[test]
-    fn a_partly_written_block_is_read_again_and_known_after_one_slow_failure() {
-        let reads = FailedReads::default();
+    fn only_a_write_of_its_bad_sector_clears_a_searched_block() {
+        let (reads, sector) = (FailedReads::default(), BAD.start + 1024);
         (0..2).for_each(|_| fail(&reads, &BAD, LATE));
         reads.note_write(BAD.start, 512);
         assert!(is_read(&reads, &BAD) && is_read(&reads, &AROUND));
         assert_eq!(reads.suspects(&AROUND), [BAD]);
+        let earlier = reads.begin_sector(sector);
+        reads.note_write(BAD.start, 512);
+        reads.note_failure(&BAD, earlier, LATE, NOW);
+        // The page cache may have failed that sector for another block, so the disk must confirm it.
         fail(&reads, &BAD, LATE);
-        assert!(!is_read(&reads, &BAD) && reads.suspects(&AROUND).is_empty());
+        reads.note_write(BAD.start, 1024);
+        assert!(!is_read(&reads, &BAD));
+        reads.note_write(sector, 512);
+        assert!(is_read(&reads, &BAD) && is_read(&reads, &AROUND));
+    }
+
+    #[test]
+    fn a_sector_is_not_blamed_if_a_write_of_it_or_another_read_has_overtaken_its_error() {
+        for is_written in [true, false] {
+            let reads = FailedReads::default();
+            fail(&reads, &BAD, LATE);
+            reads.note_write(BAD.start, 512);
+            let earlier = reads.begin_sector(BAD.start);
+            match is_written {
+                true => reads.note_write(BAD.start, 512),
+                false => fail(&reads, &BAD, LATE),
+            }
+            reads.note_failure(&BAD, earlier, LATE, NOW);
+            fail(&reads, &BAD, LATE);
+            reads.note_write(BAD.start + 512, 512);
+            assert!(is_read(&reads, &BAD));
+        }
     }
 
     #[test]

@@ -149,21 +149,21 @@ fn two_copies_with_different_bad_sectors_heal_each_other() {
 }
 
 #[test]
-fn a_write_to_a_part_of_a_bad_block_costs_one_more_read_of_it() {
+fn writes_beside_a_bad_sector_do_not_keep_its_disk_stalled() {
     case_on(Disks::Hard, &[48; 3], 1, &["d0"], async |case| {
         block_checksums::set(&case.pool, "v", false).await.unwrap();
         case.until_idle().await;
-        case.break_sector(0, BAD, Damage::LATE);
+        case.break_sector(0, BAD + 1024, Damage::LATE);
         let is_read = async |at: u64, length: u64| {
             let buf = aligned_buffer(length as usize);
             case.v.read(at, buf).await.0.is_ok()
         };
-        for number in 0..3 {
+        for failed_reads in [2, 4, 4, 4] {
             assert!(!is_read(BAD_CHUNK.start, CHUNK).await && !is_read(BAD, PAGE).await);
-            assert_eq!(case.world.failed_sector_reads(0), 2 + number);
+            assert_eq!(case.world.failed_sector_reads(0), failed_reads);
             case.v.write(BAD + 512, vec![1; 512].into()).await.unwrap();
         }
-        case.v.write(BAD, vec![1; 512].into()).await.unwrap();
+        case.v.write(BAD + 1024, vec![1; 512].into()).await.unwrap();
         assert!(is_read(BAD_CHUNK.start, CHUNK).await);
     });
 }
