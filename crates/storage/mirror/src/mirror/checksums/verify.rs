@@ -183,6 +183,7 @@ impl<D: BlockDevice> Mirror<D> {
         let failing = merged([damage.damaged, found.unreadable].concat());
         match failing.first() {
             None => Ok(()),
+            Some(_) if !self.may_judge() => Err(self.unanswered()),
             Some(range) => {
                 // The reader gets the blocks before it.
                 layout.note_seen(&(start..range.start));
