@@ -12,8 +12,9 @@
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
 
-use block::BlockDevice;
+use block::{BlockDevice, Ranges};
 use parking_lot::Mutex;
 use pool_config::VolumeRecord;
 use pool_device::error::VolumeError;
@@ -26,6 +27,16 @@ use crate::mirror::io::whole_blocks;
 use crate::mirror::regions::RegionTracker;
 use crate::mirror::write_table::Use;
 use crate::mirror::{Layout, Mirror};
+
+/// A resync waits for pins for at most this many steps. The keeper records new damage within about a second.
+const WAIT_STEPS: u32 = 60;
+const WAIT_STEP: Duration = Duration::from_millis(50);
+
+/// The damage that a record has pinned.
+pub(super) fn pinned_by(record: &VolumeRecord) -> Ranges {
+    let pinned = record.checksums.iter().filter(|it| it.pinned);
+    Ranges::from_iter(pinned.flat_map(|it| it.damage()))
+}
 
 /// The pinned ranges of a volume. They include all that its durable record may list.
 #[derive(Default)]
@@ -107,6 +118,34 @@ impl<D: BlockDevice> Mirror<D> {
             self.store_leaves(&table, leaves_in(range)).await?;
         }
         Ok(())
+    }
+
+    /// Waits until the record has pinned the known damage in regions that were just filled. Another server remembers the copied
+    /// damage as a write, and would serve it as good data after a failover.
+    ///
+    /// The wait is limited, because a full configuration must not keep the regions without their second copy.
+    pub(in crate::mirror) async fn wait_for_pins(&self, regions: &[u32]) {
+        let has_remote = self.layout().is_ok_and(|it| !it.remote.is_empty());
+        let Some(table) = self.checksum_table().filter(|_| has_remote) else {
+            return;
+        };
+        for _ in 0..WAIT_STEPS {
+            let (record, damaged) = (self.record(), Ranges::from_iter(table.lock().damaged()));
+            let (pinned, size) = (pinned_by(&record), record.region_bytes);
+            let is_pinned = |region: &u32| {
+                let start = u64::from(*region) * size;
+                let mut found = damaged.within(&(start..start + size));
+                found.all(|it| pinned.covers(&it))
+            };
+            if regions.iter().all(is_pinned) {
+                return;
+            }
+            self.clock.sleep(WAIT_STEP).await;
+        }
+        tracing::warn!(
+            volume = self.record().name,
+            "a copy got damaged blocks that the configuration does not list yet"
+        );
     }
 
     /// Drops the pins that the record does not list. It is called after a commit of the damage has succeeded.

@@ -6,9 +6,10 @@
 
 use std::ops::Range;
 
-use block::{BlockDevice, Ranges};
+use block::BlockDevice;
 
 use super::format::{BLOCK_BYTES, Sum, leaves_in};
+use super::pinned::pinned_by;
 use super::table::Table;
 use crate::chunks::push_range;
 use crate::damage::LISTED_BY_RESYNC_BYTES;
@@ -28,13 +29,7 @@ impl<D: BlockDevice> Mirror<D> {
         if found.is_unanswered {
             return Ok(found.unreadable.clone());
         }
-        let pinned = Ranges::from_iter(
-            record
-                .checksums
-                .iter()
-                .filter(|it| it.pinned)
-                .flat_map(|it| it.damage()),
-        );
+        let pinned = pinned_by(&record);
         let (mut lost, mut waiting) = (Vec::new(), Vec::new());
         for (at, sum) in offsets(&found.range).zip(self.sums(table, &found.range).await?) {
             let block = at..at + BLOCK_BYTES;

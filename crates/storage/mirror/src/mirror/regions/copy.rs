@@ -371,6 +371,7 @@ impl<D: BlockDevice> Mirror<D> {
     /// # Errors
     /// [`SyncError`]; nothing became valid.
     pub async fn finish(&self, regions: &[u32]) -> Result<Vec<u32>, SyncError> {
+        boxed(self.wait_for_pins(regions)).await;
         let tracked = self.tracked()?;
         let (layout, tracker) = (tracked.layout(), tracked.tracker());
         let targets =
