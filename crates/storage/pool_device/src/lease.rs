@@ -15,7 +15,7 @@ use uuid::Uuid;
 pub const LEASE: Duration = Duration::from_secs(2);
 /// After this time a lease has expired by any server's clock.
 pub const LEASE_IS_OVER: Duration = LEASE.saturating_add(Duration::from_millis(500));
-/// How long a pool of local disks retries a commit that lacks a majority. By then a server that was silent or has restarted is
+/// How long a pool retries a commit that lacks a majority. By then a server that was silent or has restarted is
 /// in use again, or the lease has expired and no initiator sees the error.
 pub const MAJORITY_PATIENCE: Duration = LEASE.saturating_add(Duration::from_secs(1));
 /// The delay between two attempts of such a commit.

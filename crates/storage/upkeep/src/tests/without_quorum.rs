@@ -177,6 +177,26 @@ fn writes_are_taken_as_soon_as_the_detach_is_recorded() {
     });
 }
 
+/// One of two disks without a tiebreaker stalls for longer than a write and the commit of the detach wait for it.
+#[test]
+fn a_write_waits_for_a_stalled_disk_that_the_majority_needs() {
+    let world = SimWorld::seeded(237);
+    world.run(async {
+        let (pool, _) = pool(&world, &[64; 2]).await;
+        let volume = pool
+            .volume_create(request("v", 8, 2, &["d0", "d1"]))
+            .await
+            .unwrap();
+        world.hang(1);
+        let stall = async {
+            world.clock().sleep(Duration::from_millis(8500)).await;
+            world.resume(1);
+        };
+        let writing = volume.write(0, vec![1; 4096].into());
+        futures_lite::future::zip(writing, stall).await.0.unwrap();
+    });
+}
+
 /// A fault on the writes to the configuration area. A commit writes its pages first, and then its header.
 pub(super) fn on_config(effect: Effect) -> Fault {
     let areas = pool_device::label::Areas::of(64 * MIB).unwrap();

@@ -295,14 +295,11 @@ pub(in crate::pool) async fn commit_detach<D: BlockDevice>(
         ) {
             return;
         }
+        // A stalled disk or a silent server may answer again. A server then renews the lease before the error is delivered.
         if patient_until.is_none_or(|until| pool.clock.now() < until) {
-            if patient_until.is_some() {
-                pool.clock.sleep(MAJORITY_AGAIN).await;
-            } else {
-                // A silent server may answer again, and renew the lease before the error is delivered.
-                let has_computers = pool.inner.lock().await.has_computers();
-                let patience = MAJORITY_PATIENCE * u32::from(has_computers);
-                patient_until = Some(pool.clock.now() + patience);
+            match patient_until {
+                Some(_) => pool.clock.sleep(MAJORITY_AGAIN).await,
+                None => patient_until = Some(pool.clock.now() + MAJORITY_PATIENCE),
             }
             // A stale copy of the configuration on a working device may restore the majority.
             config_copies::repair(pool).await;
