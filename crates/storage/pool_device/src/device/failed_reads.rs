@@ -3,8 +3,8 @@
 //! One failure proves nothing. A block is *known* to be bad when reads of it have failed five times in a row, or twice if the
 //! disk took long for it. Each of those reads must have begun after the one before had failed, with no write in between.
 //!
-//! A write to a part of a block may or may not replace its bad sector. If the block has failed slowly, it is a *suspect* then, and
-//! the next read searches it for that sector. Later writes to its other sectors change nothing. Otherwise a guest that keeps
+//! A write to a part of a block may or may not replace its bad sector. If the block has failed slowly, it is a *suspect* then.
+//! The next read searches it for that sector. Later writes to its other sectors change nothing. Otherwise a guest that keeps
 //! writing beside a bad sector would keep the disk stalled.
 
 use std::collections::BTreeMap;
