@@ -55,21 +55,18 @@ impl<D: BlockDevice> Device<D> {
     /// block by block.
     pub async fn read_data(&self, offset_bytes: u64, buf: BytesMut) -> Read {
         let range = offset_bytes..offset_bytes + buf.len() as u64;
-        if self.opened.load().failed_reads.has_any() {
-            boxed(self.search_suspects(&range)).await;
-        }
-        let advice = {
-            let failed_reads = &self.opened.load().failed_reads;
-            (failed_reads.has_any() && self.is_online() && !self.is_unreadable())
-                .then(|| failed_reads.advise(&range, self.clock.now()))
+        let has_failures = self.opened.load().failed_reads.has_any();
+        let advice = match has_failures {
+            true => boxed(self.advice_for(&range)).await,
+            false => Advice::Read,
         };
         let began = self.clock.now();
         let (earlier, (result, buf)) = match advice {
-            None | Some(Advice::Read) => (None, self.read(offset_bytes, buf).await),
-            Some(Advice::ReadMedium(earlier)) => {
+            Advice::Read => (None, self.read(offset_bytes, buf).await),
+            Advice::ReadMedium(earlier) => {
                 (earlier, boxed(self.read_near_failure(&range, buf)).await)
             }
-            Some(Advice::Fail) => {
+            Advice::Fail => {
                 let problem = BadSector("an earlier read has failed there".into());
                 return (Err(self.error("read", io::Error::other(problem))), buf);
             }
@@ -83,10 +80,11 @@ impl<D: BlockDevice> Device<D> {
         }
     }
 
-    /// Reads each [suspect](super::failed_reads) in a range sector by sector, up to the first one that fails.
-    async fn search_suspects(&self, range: &Range<u64>) {
+    /// Says how to read a range. It first reads the [suspects](super::failed_reads) there sector by sector. It stops at the first
+    /// sector that fails, because each of them stalls the disk.
+    async fn advice_for(&self, range: &Range<u64>) -> Advice {
         let opened = self.opened.load_full();
-        for block in opened.failed_reads.suspects(range) {
+        'search: for block in opened.failed_reads.suspects(range) {
             for sector in block.clone().step_by(SECTOR_BYTES) {
                 let Some(earlier) = opened.failed_reads.begin_sector(sector) else {
                     break;
@@ -94,9 +92,14 @@ impl<D: BlockDevice> Device<D> {
                 let began = self.clock.now();
                 if let Err(error) = self.read(sector, aligned_buffer(SECTOR_BYTES)).await.0 {
                     self.classify(error, block, Some(earlier), began).await;
-                    break;
+                    break 'search;
                 }
             }
+        }
+        let failed_reads = &self.opened.load().failed_reads;
+        match self.is_online() && !self.is_unreadable() {
+            true => failed_reads.advise(range, self.clock.now()),
+            false => Advice::Read,
         }
     }
 

@@ -32,10 +32,11 @@ pub(super) struct Failure {
     end: u64,
     /// Tells it from a later failure at the same place.
     number: u64,
+    /// It is 0 in a suspect.
     in_a_row: u8,
     is_slow: bool,
-    is_suspect: bool,
-    /// The first byte of a sector that has failed alone, and was not written since. In a suspect, its read is still running.
+    /// The first byte of a sector that has failed alone, and was not written since. In a suspect, it is the sector that the search
+    /// has read last.
     sector: Option<u64>,
     until: Duration,
 }
@@ -72,6 +73,10 @@ pub(super) fn whole_blocks(range: &Range<u64>) -> Range<u64> {
 }
 
 impl Failure {
+    fn is_suspect(&self) -> bool {
+        self.in_a_row == 0
+    }
+
     fn is_known(&self, start: u64) -> bool {
         self.end - start == BLOCK && self.in_a_row >= if self.is_slow { 2 } else { 5 }
     }
@@ -104,7 +109,6 @@ impl State {
                 let suspect = Failure {
                     number: self.count,
                     in_a_row: 0,
-                    is_suspect: true,
                     sector: None,
                     ..failure
                 };
@@ -139,7 +143,7 @@ impl FailedReads {
             let is_near = last.is_some_and(|(_, it)| near.start < it.end);
             (state.overlapping(&range), is_near)
         });
-        found.retain(|(_, it)| !it.is_suspect);
+        found.retain(|(_, it)| !it.is_suspect());
         let is_long = range.end - range.start > BLOCK;
         let fails = |&(start, ref it): &(u64, Failure)| {
             let is_inside = range.start <= start && it.end <= range.end;
@@ -156,7 +160,7 @@ impl FailedReads {
     pub(super) fn suspects(&self, range: &Range<u64>) -> Vec<Range<u64>> {
         let found = self.state.lock().overlapping(range).into_iter();
         found
-            .filter(|(_, it)| it.is_suspect && it.sector.is_none())
+            .filter(|(_, it)| it.is_suspect() && it.sector.is_none())
             .map(|(start, it)| start..it.end)
             .collect()
     }
@@ -166,7 +170,7 @@ impl FailedReads {
     pub(super) fn begin_sector(&self, offset_bytes: u64) -> Option<Failure> {
         let mut state = self.state.lock();
         let found = state.failures.get_mut(&(offset_bytes / BLOCK * BLOCK));
-        let suspect = found.filter(|it| it.is_suspect)?;
+        let suspect = found.filter(|it| it.is_suspect())?;
         suspect.sector = Some(offset_bytes);
         Some(*suspect)
     }
@@ -188,7 +192,7 @@ impl FailedReads {
             let earlier = earlier.filter(|earlier| found.iter().any(|(_, it)| it == earlier));
             let sector = found
                 .iter()
-                .filter(|(_, it)| !it.is_suspect || earlier == Some(*it))
+                .filter(|(_, it)| !it.is_suspect() || earlier == Some(*it))
                 .find_map(|(_, it)| it.sector.filter(|at| range.contains(at)));
             state.remove(&range, |_, _| true);
             if state.failures.len() >= MOST {
@@ -201,7 +205,6 @@ impl FailedReads {
                 number: state.count,
                 in_a_row: earlier.map_or(1, |it| it.in_a_row.saturating_add(1)),
                 is_slow: took >= SLOW,
-                is_suspect: false,
                 sector,
                 until,
             };
