@@ -439,6 +439,10 @@ impl<D: BlockDevice> Mirror<D> {
             let damage =
                 boxed(self.correct(layout, tracker, table, &sums, found, &|_| source)).await?;
             self.report_damage(layout, table, &damage, |_| false);
+            // Without a lease the damage is not listed. It would be copied, and get no pin.
+            if !damage.damaged.is_empty() && !self.may_judge() {
+                return Err(self.unanswered());
+            }
         }
         Ok(())
     }

@@ -3,7 +3,8 @@
 use super::votes::{protected, read, write};
 use super::*;
 use block::simulation::{Effect, Fault, Operations};
-use volume_manager::pool::{block_checksums, integrity};
+use volume_manager::pool::jobs::JobControl;
+use volume_manager::pool::{block_checksums, integrity, servers};
 
 #[test]
 fn the_server_that_takes_over_settles_its_only_copy_and_calls_no_write_damaged() {
@@ -395,6 +396,68 @@ fn damage_that_is_pinned_before_settling_keeps_the_remembered_checksum() {
         let damaged = volume.mirror().checksum_status().unwrap().damaged;
         volume.mirror().pin_damage(&damaged).await.unwrap();
         assert!(number_at(&volume, 0).await.is_err());
+    });
+}
+
+struct Unpaced;
+
+impl job_engine::Pace for Unpaced {
+    type Permit = ();
+
+    async fn permit(&self, _bytes: u64) -> Option<()> {
+        Some(())
+    }
+}
+
+/// Two servers, of which `b` has returned with a stale first block. That block is damaged on `a`, and nobody has read it. The
+/// keeper does nothing, so the test runs the resync itself.
+async fn before_a_resync_of_damage(world: &SimWorld) -> (Server, Arc<Volume<Lent>>) {
+    let (site, server) = with_stored_block(world).await;
+    let volume = server.pool.volume("v").unwrap();
+    let is_attached = async |_: &LentPool| volume.record().plexes[1].is_attached();
+    site.net.power_off('b');
+    write(&server, 0, 2).await;
+    site.net.sleep(ms(7000)).await;
+    assert!(!is_attached(&server.pool).await);
+    let at = volume.record().plexes[0].columns[0].extents[0].offset_bytes;
+    world.damage(site.net.disk("a1"), at, damage::Damage::Rot);
+    server.pool.control_resync(volume.uuid(), JobControl::Pause);
+    site.net.power_on('b');
+    site.until("the copy is attached", is_attached).await;
+    server.pool.hold_keeper();
+    assert!(
+        volume
+            .mirror()
+            .checksum_status()
+            .unwrap()
+            .damaged
+            .is_empty()
+    );
+    (server, volume)
+}
+
+#[test]
+fn a_region_with_copied_damage_waits_for_its_pin_before_it_becomes_valid() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (_server, volume) = before_a_resync_of_damage(&world).await;
+        let mirror = volume.mirror();
+        mirror.sync_region(0, &Unpaced).await.unwrap();
+        let finished = world.clock().at_most(ms(2000), mirror.finish(&[0])).await;
+        assert!(finished.is_none(), "{finished:?}");
+    });
+}
+
+#[test]
+fn a_server_without_a_lease_neither_reports_damage_nor_copies_it() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (server, volume) = before_a_resync_of_damage(&world).await;
+        // No heartbeat reaches this voter.
+        servers::lease(&server.pool).devices([Uuid::nil()].into_iter());
+        let (read, _) = volume.read(0, aligned_buffer(4096)).await;
+        assert!(read.unwrap_err().is_outage());
+        volume.mirror().sync_region(0, &Unpaced).await.unwrap_err();
     });
 }
 
