@@ -99,6 +99,29 @@ fn a_volume_grows_while_its_evacuation_waits_and_a_cancel_opens_the_device() {
 }
 
 #[test]
+fn a_migrating_mirror_is_evacuated_only_if_another_device_can_take_its_copy() {
+    for (disks, has_device) in [(&[64; 2][..], false), (&[64; 3], true)] {
+        let world = SimWorld::seeded(7);
+        world.run(async {
+            let (pool, _) = pool(&world, disks).await;
+            let volume = pool.volume_create(request("x", 8, 1, &["d0"])).await;
+            Client::new(&volume.unwrap()).fill().await;
+            let mirrored = jobs::Migrate {
+                to: names(&["d0", "d1"]),
+                mirrors: Some(2),
+                rate: Some(MIB),
+                ..Default::default()
+            };
+            jobs::migrate(&pool, "x", mirrored).await.unwrap();
+            let retiring = pool.volume("x").unwrap().record().job.clone().unwrap();
+            assert!(!retiring.retire.is_empty());
+            let evacuated = jobs::evacuate(&pool, "d1", None).await;
+            assert_eq!(evacuated.is_ok(), has_device, "{evacuated:?}");
+        });
+    }
+}
+
+#[test]
 fn a_copy_that_was_being_added_on_a_dead_disk_goes_to_its_replacement() {
     let world = SimWorld::seeded(3);
     world.run(async {

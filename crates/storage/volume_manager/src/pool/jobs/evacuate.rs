@@ -43,7 +43,8 @@ pub(in crate::pool) struct Emptying<D> {
 }
 
 impl<D: BlockDevice> Emptying<D> {
-    /// Refuses if the copies of the busy volumes would not fit, unless their jobs are about to free room. Nothing is taken.
+    /// Refuses if the copies of the busy volumes would not fit. A lack of room is accepted if their jobs are about to free some,
+    /// but a lack of devices is not. Nothing is taken.
     fn check_room(&self, inner: &Inner<D>) -> Result<(), PoolError> {
         let Move { from, to } = self.way;
         let mut targets = match to {
@@ -62,14 +63,15 @@ impl<D: BlockDevice> Emptying<D> {
             let left = devices_of(record.plexes.iter().filter(retires));
             targets.iter().any(|device| left.contains(device))
         });
-        if frees_room {
-            return Ok(());
-        }
         let mut placing = inner.placing()?;
         for record in &records {
             for plex in lasting_plexes(record).filter(|it| it.is_on(from)) {
                 let others = devices_of(lasting_plexes(record).filter(|it| it.uuid != plex.uuid));
-                placing.replacement(plex, &[from], &targets, &others)?;
+                let may_fit = frees_room && targets.iter().any(|it| !others.contains(it));
+                match placing.replacement(plex, &[from], &targets, &others) {
+                    Err(PoolError::NoSpace { .. }) if may_fit => {}
+                    placed => drop(placed?),
+                }
             }
         }
         Ok(())
