@@ -15,8 +15,8 @@ use uuid::Uuid;
 pub const LEASE: Duration = Duration::from_secs(2);
 /// After this time a lease has expired by any server's clock.
 pub const LEASE_IS_OVER: Duration = LEASE.saturating_add(Duration::from_millis(500));
-/// How long a commit that lacks a majority is retried. That applies to a detach, and in a pool of local disks to keys too. By then
-/// a server that was silent or has restarted is in use again, or the lease has expired and no initiator sees the error.
+/// How long a commit that lacks a majority is retried. That applies to a detach, and in a pool of local disks to keys too. By
+/// then a server that was silent or has restarted is in use again, or the lease has expired and no initiator sees the error.
 pub const MAJORITY_PATIENCE: Duration = LEASE.saturating_add(Duration::from_secs(1));
 /// The delay between two attempts of such a commit.
 pub const MAJORITY_AGAIN: Duration = Duration::from_millis(100);

@@ -35,8 +35,8 @@ pub(super) struct Failure {
     /// It is 0 in a suspect.
     in_a_row: u8,
     is_slow: bool,
-    /// The first byte of a sector that has failed alone, and was not written since. In a suspect, it is the sector that the search
-    /// has read last.
+    /// The first byte of a sector that has failed alone, and was not written since. In a suspect, it is the sector that the
+    /// search has read last.
     sector: Option<u64>,
     until: Duration,
 }
