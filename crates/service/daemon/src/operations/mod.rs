@@ -118,7 +118,7 @@ pub struct Operations {
     chores: Arc<Chores>,
     pub(super) status: Arc<StatusOps>,
     receipts: Receipts,
-    /// Set when all volumes are open.
+    /// Set when all volumes are open, and the replica groups are loaded.
     is_open: std::sync::OnceLock<()>,
 }
 

@@ -23,7 +23,8 @@ const HEALTH_PATIENCE: Duration = Duration::from_secs(3);
 const NETWORK_PATIENCE: Duration = Duration::from_secs(10);
 
 impl Operations {
-    /// Waits until each volume is open or has a fault, and until its logical unit has been updated accordingly.
+    /// Waits until each volume is open or has a fault, and until its logical unit has been updated accordingly. The sites and the
+    /// replica groups are loaded by then too, because commands check them before they change a volume.
     pub(crate) fn wait_until_open(&self) -> Result<(), Failure> {
         let (pool, target) = (Arc::clone(&self.pool), Arc::clone(&self.target));
         self.threads.on_control(move || async move {
@@ -32,7 +33,7 @@ impl Operations {
                 unit.opening_ended().await;
             }
         })?;
-        self.is_open.get_or_init(|| ());
+        self.is_open.get_or_init(|| self.replicas.refresh());
         Ok(())
     }
 

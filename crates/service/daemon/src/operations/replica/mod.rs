@@ -126,7 +126,7 @@ impl ReplicaOps {
     }
 
     /// Reloads the paired sites and the replica groups from the pool. A failure is not returned, but stored for the health check.
-    fn refresh(&self) {
+    pub(super) fn refresh(&self) {
         let read = self
             .sites
             .load()

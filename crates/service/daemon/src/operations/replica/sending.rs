@@ -250,7 +250,6 @@ impl ReplicaOps {
     }
 
     pub(in crate::operations) fn start(self: &Arc<Self>) -> std::io::Result<()> {
-        self.refresh();
         self.start_forecasts()?;
         let this = Arc::clone(self);
         self.timer
