@@ -3,8 +3,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
-use simulated_kernel::{now, sleep};
+use anyhow::{Context, Result, ensure};
+use simulated_kernel::{Condition, now, sleep, timeout};
 
 use super::commands::DOMAIN;
 use super::fault::{Loss, slow_standby};
@@ -77,6 +77,11 @@ pub const EVENTS: &[Case] = &[
         name: "second-site-is-down",
         plan: small_primary,
         script: |world| Box::pin(second_site_is_down(world)),
+    },
+    Case {
+        name: "first-command-after-a-failover",
+        plan: || Plan::new(&[Topology::LocalDisks, Topology::Single]),
+        script: |world| Box::pin(first_command(world)),
     },
     Case {
         name: "first-write-with-a-slow-standby",
@@ -329,6 +334,29 @@ async fn second_site_is_down(world: Rc<World>) -> Result<()> {
     touch(&db, 70).await?;
     touch(&other, 50).await?;
     rack.check_data().await
+}
+
+/// A command that has waited for the volumes to open must know the replica groups.
+async fn first_command(world: Rc<World>) -> Result<()> {
+    let rack = Rack::new(&world).await?;
+    replica::pair(world.site(), &world.sites[1]).await?;
+    rack.run("replica create db --to west").await?;
+    rack.wait_until_sound().await?;
+    let slow = Condition::Slow(Duration::from_millis(100));
+    rack.file("b2").set_condition(slow);
+    rack.computer("a").cut_power();
+    let listed = async {
+        loop {
+            match rack.run("replica list").await {
+                Ok(groups) => return groups,
+                Err(_) => sleep(Duration::from_millis(10)).await,
+            }
+        }
+    };
+    let groups = timeout(Duration::from_secs(60), listed).await;
+    let groups = groups.context("no server has taken over")?;
+    ensure!(items(&groups).any(|it| it["name"] == "db"), "{groups}");
+    Ok(())
 }
 
 /// The write has to wait for the pool's first slab.
